@@ -133,7 +133,7 @@ pub(crate) struct NodeContext {
     lease: AtomicU64,
     /// The entry at which the state machine stopped; 0 while it runs. The applier writes it after its two causes below.
     stopped_at: AtomicU64,
-    /// That entry could not be decoded, or is not supported. The applier writes it.
+    /// The entry at `stopped_at` could not be decoded, or is not supported. The applier writes it.
     pub(super) stopped_unread: AtomicBool,
     /// The applier sets it if it gave up that entry after temporary errors, so other nodes may still be trying it.
     pub(super) stopped_retrying: AtomicBool,

@@ -288,7 +288,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.log.note_commit(self.core.commit());
         self.log.tick(now.mono);
         self.log.pump_awaited(|| self.core.held_by_others());
-        // These time the writes and entries of this turn too.
+        // The checks of speed come last, so that they time the writes and entries of this turn too.
         self.check_disk_stall(now);
         self.measure_speed(now);
     }

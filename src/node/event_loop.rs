@@ -1,6 +1,6 @@
 //! The event loop: runs the driver turn by turn until the node stops.
 //!
-//! It is a task of the network's runtime, so that messages reach the driver without a change of thread,
+//! The loop is a task of the network's runtime, so that messages reach the driver without a change of thread,
 //! or has a runtime of its own.
 
 use std::pin::pin;

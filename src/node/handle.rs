@@ -464,7 +464,7 @@ impl<S> RaftNode<S> {
 impl<S: StateMachine> RaftNode<S> {
     /// Returns the state that this node has applied, without contacting other nodes.
     ///
-    /// It reflects everything that this node has answered, also before a clean
+    /// The state reflects everything that this node has answered, also before a clean
     /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
     /// once a leader confirms them.
     ///

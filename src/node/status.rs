@@ -121,17 +121,17 @@ pub struct NodeView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stale {
-    /// It has heard from no leader for five election timeouts, and at least 3 s.
+    /// The node has heard from no leader for five election timeouts, and at least 3 s.
     #[error("this node hears no leader: it is cut off or was removed, or there is no quorum")]
     NoLeader,
     /// An entry that it knows to be committed has stayed unapplied for 5 s, and at least an election timeout. Lag that
     /// the other nodes share does not count, unless the state machine hangs.
     #[error("this node is behind: committed entries have waited too long to be applied")]
     Behind,
-    /// Its replica has failed, or its state machine has stopped.
+    /// The node's replica has failed, or its state machine has stopped.
     #[error("the replica or the state machine of this node has failed")]
     Failed,
-    /// It has stopped.
+    /// The node has stopped.
     #[error("this node has stopped")]
     Stopped,
 }
@@ -199,9 +199,9 @@ pub(crate) enum Retried {
 pub(crate) struct Standing {
     /// Since it started or last returned to a leader, the node has applied what a leader had committed by then.
     pub(crate) caught_up: bool,
-    /// Its log has those entries, whether or not they are applied.
+    /// The node's log has the entries that `caught_up` asks for, whether or not they are applied.
     pub(crate) log_is_current: bool,
-    /// Its disk is full, and its leader has reported room.
+    /// The node's disk is full, and its leader has reported room.
     pub(crate) leader_has_room: bool,
 }
 

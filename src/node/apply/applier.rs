@@ -114,7 +114,7 @@ pub(crate) struct Applier<S: StateMachine> {
     slice: Slice,
     /// What the last transaction took besides its commands.
     overhead: Duration,
-    /// It is set only within a job, from a temporary error of the store until its next success.
+    /// The retry is set only within a job, from a temporary error of the store until its next success.
     retry: Option<Retry>,
     /// The state machine has failed and may be inconsistent.
     quarantined: bool,
@@ -235,7 +235,7 @@ impl<S: StateMachine> Applier<S> {
         let outcomes = &mut self.outcomes;
         for proposal in self.answered.drain(..) {
             let at = proposal.id;
-            // Their proposals have expired, or were forwarded.
+            // The proposals of earlier outcomes have expired, or were forwarded.
             while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
                 others.push(other);
             }
@@ -431,7 +431,8 @@ impl<S: StateMachine> Applier<S> {
                 }
                 self.restored = true;
                 if self.view.is_rebuilding() {
-                    // It is whole and committed, and the log is about to lose what a rebuild would need.
+                    // The restored state is whole and committed, and the log is about to lose what a rebuild would
+                    // need.
                     self.view.end_rebuild(current.try_view().ok(), None);
                 }
                 advise_of_ignored_fields(&self.context, &current.state.machine);

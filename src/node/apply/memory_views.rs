@@ -59,9 +59,9 @@ impl<V> View<V> {
 /// What a reader does about a view that is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IfClosed {
-    /// It waits for the next view. Readers that overlap would otherwise never leave the state to the applier.
+    /// The reader waits for the next view. Readers that overlap would otherwise never leave the state to the applier.
     Wait,
-    /// It takes the view all the same, because it would block a thread that the view's holder may need.
+    /// The reader takes the view all the same, because waiting would block a thread that the view's holder may need.
     Take,
 }
 

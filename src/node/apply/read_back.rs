@@ -102,7 +102,7 @@ impl ReadBack {
 struct Input<'a> {
     file: &'a mut dyn Read,
     pace: &'a mut Pace,
-    /// It is kept here so that it is not taken for an error in decoding.
+    /// An error in reading is kept here so that it is not taken for an error in decoding.
     error: Option<io::Error>,
 }
 

@@ -19,7 +19,7 @@ pub(crate) enum ApplyError {
     Entry { index: LogIndex, why: EntryError },
     #[error("the state machine failed at the snapshot of {last}: {why}")]
     Snapshot { last: LogId, why: LoadError },
-    /// It panicked between two entries.
+    /// The state machine panicked between two entries.
     #[error("the state machine failed after entry {after}: {why}")]
     Panicked { after: LogIndex, why: String },
     #[error(

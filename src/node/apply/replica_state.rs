@@ -36,7 +36,7 @@ pub(crate) struct ReplicaState<S: ?Sized> {
     pub(crate) progress: Progress,
     /// The size of the snapshot from which the state was last restored, or 0.
     pub(crate) restored_bytes: u64,
-    /// It comes last, so that a state of any type can be passed as one of a [`DynMachine`].
+    /// This field comes last, so that a state of any type can be passed as one of a [`DynMachine`].
     pub(crate) machine: S,
 }
 

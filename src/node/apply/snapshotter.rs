@@ -254,7 +254,8 @@ impl<F: Files> Snapshotter<F> {
                 let bytes = bytes.concat();
                 let end = chunk.offset.saturating_add(bytes.len() as u64);
                 if self.receiver.holds(chunk.id, end) {
-                    // It was answered before. A second answer would make the peer send every further chunk twice.
+                    // The chunk was answered before. A second answer would make the peer send every further chunk
+                    // twice.
                     return None;
                 }
                 let taken = if let Some(import_needs_room) = &self.import_needs_room {

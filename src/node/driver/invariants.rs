@@ -94,7 +94,7 @@ impl DriverObserver {
         deadline: Micros,
     ) -> Result<(), String> {
         if driver.core.failed() && !driver.outputs.is_empty() {
-            // It failed at the end of this turn, and reports that in the next.
+            // The replica failed at the end of this turn, and reports that in the next.
             return Ok(());
         }
         self.listen()?;

@@ -121,7 +121,7 @@ pub(crate) struct Intake<S> {
     gathered: Mutex<Gathered>,
     /// Each call that could have been refused holds a clone for its [`deadline_class`] while it is in progress.
     in_progress: [Arc<()>; 5],
-    /// Those calls that have got their outcome.
+    /// The calls that could have been refused and have got their outcome.
     answered: Mutex<Recent>,
 }
 

@@ -64,7 +64,7 @@ impl<S: StateMachine> RaftNode<S> {
         };
         let kind = S::command_kind(&command);
         let mut payload = self.encode(Some(session.at()), &command)?;
-        // Its memory is freed fastest now, by the thread that has allocated it.
+        // The command's memory is freed fastest now, by the thread that has allocated it.
         drop(command);
         loop {
             let error = match self.repeat_command(kind, &payload, &mut attempts).await {

@@ -34,7 +34,7 @@ pub enum ReadConsistency {
 }
 
 impl ReadConsistency {
-    /// Its position among the labels of [`ReadMetrics`](crate::node::metrics::ReadMetrics).
+    /// The position of this consistency among the labels of [`ReadMetrics`](crate::node::metrics::ReadMetrics).
     fn metric(self) -> usize {
         match self {
             Self::Local => 0,

@@ -283,7 +283,7 @@ impl Attempts {
 
 /// A session that sends one command at a time, each until its outcome is known.
 ///
-/// It works at any node. If that node does not reach the leader, resume the session at another:
+/// A session works at any node. If that node does not reach the leader, resume the session at another:
 ///
 /// ```no_run
 /// # use conveyor_raft::{ProposeError, RaftNode, RouterCommand, RouterStateMachine, SessionError};

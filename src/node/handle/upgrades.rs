@@ -39,7 +39,7 @@ impl<S> RaftNode<S> {
     /// Ends a [held](crate::NodeBuilder::hold_upgrades) upgrade: raises the cluster to the versions that its members
     /// support, and waits until that is committed. After that no node can go back. The next upgrade is held again.
     ///
-    /// It works at any member, and does nothing if no upgrade is pending.
+    /// The call works at any member, and does nothing if no upgrade is pending.
     ///
     /// # Errors
     /// If a member runs an older program than another, or only some have `large_commands`.

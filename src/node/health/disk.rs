@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_disk_that_stalls_at_every_sync_is_logged_once_a_minute() {
         let mut log = StallLog::default();
-        // It hangs from second 100 on.
+        // The disk hangs from second 100 on.
         let stalls = |second: u64| second.is_multiple_of(2) || second >= 100;
         let logged = (0..300).filter(|second| log.is_due(second * 1_000_000, stalls(*second)));
         assert_eq!(Vec::from_iter(logged), [0, 1, 60, 61, 120]);

@@ -201,7 +201,7 @@ impl NodeMetrics {
             NodeEvent::DiskAnswers => self.disk_stalls.set(0.0),
             NodeEvent::Advice(_) => self.advice.increment(1),
             NodeEvent::LogTimeJumps { .. } => self.log_time_jumps.increment(1),
-            // These follow from the status.
+            // The metrics of these events follow from the status.
             NodeEvent::SnapshotTaken { .. }
             | NodeEvent::SnapshotInstalled { .. }
             | NodeEvent::StateMachineStopped { .. }

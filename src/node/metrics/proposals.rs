@@ -16,7 +16,7 @@ use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::ResponseKind;
 use crate::types::Micros;
 
-/// Their names.
+/// The names of the counter of proposals and of the histogram of their duration.
 pub(crate) const PROPOSE_NAMES: [&str; 2] = ["conveyor_raft_proposals_total", "conveyor_raft_propose_duration_seconds"];
 
 /// Values of the label `outcome`.

@@ -9,11 +9,11 @@ pub(crate) const TRANSFERS_NAME: &str = "conveyor_raft_snapshot_transfers_total"
 /// How a transfer ended.
 #[derive(Clone, Copy)]
 pub(crate) enum Transfer {
-    /// The peer has received it.
+    /// The peer has received the snapshot.
     Sent,
-    /// It was cancelled: another node leads, or the member was removed.
+    /// The transfer was cancelled: another node leads, or the member was removed.
     GivenUp,
-    /// It was received and is durable.
+    /// The snapshot was received and is durable.
     Received,
     /// The received data differs from the offer.
     Damaged,

@@ -38,7 +38,7 @@ pub(crate) struct LeaderAnswer {
     pub(crate) ticket: Ticket,
     /// When the proposal was sent, on the driver's clock.
     pub(crate) sent: Micros,
-    /// It is boxed, since it is large and passes several queues.
+    /// The proposal is boxed, since it is large and passes several queues.
     pub(crate) proposal: Box<PendingProposal>,
     pub(crate) outcome: ForwardOutcome,
 }
@@ -55,11 +55,11 @@ struct Inner {
     sent: BTreeMap<LogIndex, usize>,
     sent_count: usize,
     sent_bytes: usize,
-    /// Those that wait for the applier, in the order of the log, each with the leader's response.
+    /// The proposals that wait for the applier, in the order of the log, each with the leader's response.
     waiting: VecDeque<(Box<PendingProposal>, Bytes)>,
     /// Bytes of those responses.
     response_bytes: usize,
-    /// No deadline of those is earlier.
+    /// No deadline of a waiting proposal is earlier.
     next_deadline: Micros,
     /// The outcomes in the order of the log. One that a proposal has taken is `None`.
     outcomes: VecDeque<(LogIndex, Option<Outcome>)>,
@@ -191,7 +191,7 @@ impl Inner {
         };
         let id = LogId::new(term, index);
         proposal.id = id;
-        // Its stream may move to another leader, since the entry is in the log.
+        // The proposal's stream may move to another leader, since the entry is in the log.
         if let Some(position) = proposal.position.take() {
             position.settle(true);
         }

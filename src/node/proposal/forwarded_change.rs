@@ -1,6 +1,6 @@
 //! A change of members on its way from a follower to the leader, and the answer.
 //!
-//! It travels as a query, so a leader of an earlier release refuses it without harm.
+//! The change travels as a query, so a leader of an earlier release refuses it without harm.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;

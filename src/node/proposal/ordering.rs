@@ -83,7 +83,8 @@ impl StreamPosition {
         self.position > self.stream.broken_at.load(Ordering::Acquire)
     }
 
-    /// Its proposal has its answer: `appended` if it certainly entered the log. Else nothing behind it may.
+    /// The proposal at this position has its answer: `appended` if it certainly entered the log. Else nothing behind it
+    /// may.
     pub(crate) fn settle(&self, appended: bool) {
         if appended {
             self.stream.answered.fetch_add(1, Ordering::Release);
@@ -112,7 +113,7 @@ impl StreamPosition {
         !self.is_overtaking()
     }
 
-    /// Its position at `leader`. None, and the stream is broken here, if earlier proposals are on their way
+    /// The proposal's position at `leader`. None, and the stream is broken here, if earlier proposals are on their way
     /// elsewhere, or were refused. A stream keeps its `label` while it has proposals on their way.
     pub(crate) fn forward_to(&self, leader: NodeId, label: Option<Label>) -> Option<InLine> {
         let route = &self.stream.route;

@@ -38,8 +38,9 @@ impl Proposer {
 
 /// Tells a leader that a forwarded command may pass those of its node that have another label, or none.
 ///
-/// It travels in the number of the command's sequence, of which earlier releases leave the highest bit zero. A command
-/// without a sequence gets one of its own. A leader that knows no labels therefore sees only ordinary sequences.
+/// The label travels in the number of the command's sequence, of which earlier releases leave the highest bit zero. A
+/// command without a sequence gets one of its own. A leader that knows no labels therefore sees only ordinary
+/// sequences.
 ///
 /// ```text
 /// bit 63        1: the number has a label

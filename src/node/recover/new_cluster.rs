@@ -1,6 +1,6 @@
 //! Creating the data directory of a new cluster.
 //!
-//! It is written under a temporary name, and renamed once everything in it is durable.
+//! The directory is written under a temporary name, and renamed once everything in it is durable.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -35,7 +35,7 @@ pub struct NewCluster {
     pub node: NodeId,
     /// The member's address for peers, `host:port`; if absent, that of the surviving replica.
     pub peer_address: Option<String>,
-    /// Its endpoint for clients; if absent, that of the surviving replica.
+    /// The member's endpoint for clients; if absent, that of the surviving replica.
     pub client_endpoint: Option<String>,
 }
 

@@ -20,7 +20,7 @@ const QUERY_DELAY: Micros = 500_000;
 const ANSWER_LIFETIME: Micros = 10_000_000;
 /// The time without a new chunk after which a transfer stands still. A chunk needs less even at 40 kbit/s.
 const STANDSTILL_TIME: Micros = 60_000_000;
-/// That time is at least this many election timeouts, which is the core's longest wait for an answer.
+/// The time until a standstill is at least this many election timeouts, which is the core's longest wait for an answer.
 const STANDSTILL_TIMEOUTS: Timeouts = Timeouts(64);
 /// A peer answers nothing while it verifies the whole file. It gets the time for that at this rate, in bytes a second.
 const SLOWEST_VERIFY_RATE: u64 = 2 << 20;

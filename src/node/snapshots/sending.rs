@@ -55,7 +55,7 @@ impl Snapshots {
             let export = match self.backing.store().map(|store| store.export()) {
                 None => None,
                 Some(Some(export)) if export.snapshot == stored => Some(Arc::clone(export)),
-                // That export has ended.
+                // The export that this peer was being sent has ended.
                 Some(_) => continue,
             };
             let Some((offset, len)) = window.take() else {

@@ -92,9 +92,9 @@ impl NodeBuilder {
     /// Writes batches of 64 KiB or more past the page cache (`O_DIRECT`), which saves processor time under a heavy load
     /// of large commands. Off by default, since a restart and a lagging follower then read the log from the disk.
     ///
-    /// It needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or XFS, and pages
-    /// of 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs are the same
-    /// either way, so it may differ between members and between starts.
+    /// Direct writing needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or
+    /// XFS, and pages of 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs
+    /// are the same either way, so it may differ between members and between starts.
     ///
     /// The log's memory then asks for transparent huge pages, since a direct write from scattered pages is slower.
     /// So direct writes are slower if those pages are set to `never`.

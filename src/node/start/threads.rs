@@ -51,7 +51,7 @@ pub(crate) fn start_applier(
                 context.inbox.request(Request::Fail(reason.to_string()));
             }
         }
-        // It may hold parts of the log.
+        // The applier may hold parts of the log.
         or_fail(&context, || applier.close());
         // The context holds the last view, which may keep a store open. A caller that drops its handles after a
         // shutdown must be able to open that store again at once.

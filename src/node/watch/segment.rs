@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn old_segments_are_packed_and_still_found() {
-        // Their time is their index.
+        // The time of each change is its index.
         let nth = |nth: u64| changes(nth * PACKED_AFTER / 2..=nth * PACKED_AFTER / 2, 10);
         let mut history = History::new(0, 8 * nth(0).size());
         for number in 0..12 {

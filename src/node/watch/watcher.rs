@@ -151,8 +151,8 @@ impl ChangedEntry {
 
 /// Reports changes in parts of the state. See [`RaftNode::watch`].
 ///
-/// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view
-/// of that state, so drop a watch that you no longer read.
+/// A watch does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a
+/// view of that state, so drop a watch that you no longer read.
 pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     context: Arc<NodeContext>,
     stopped: watch::Receiver<bool>,

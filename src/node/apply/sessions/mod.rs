@@ -54,7 +54,7 @@ impl Default for SessionLimits {
 pub(crate) enum Verdict {
     /// Apply it and remember its response.
     Apply,
-    /// It was applied before, with this response if it was kept.
+    /// The command was applied before, with this response if it was kept.
     Repeat(Option<Bytes>),
     /// Do not apply it.
     Refuse(SessionRefusal),
@@ -87,7 +87,7 @@ struct Open {
     client: Arc<Client>,
     /// This session's share of [`Sessions::records`].
     hash: u128,
-    /// Its last use or an earlier one: a use only puts its expiry off, so it need not move the session in
+    /// The session's last use or an earlier one: a use only puts its expiry off, so it need not move the session in
     /// [`Sessions::quiet`].
     noted_us: Micros,
 }

@@ -1,7 +1,7 @@
 //! The responses of one session.
 //!
-//! They lie in one buffer as [they are stored](super::codec), so a response has no allocation of its own and a copy of
-//! the session is one. Only a command that is repeated or overtaken searches them.
+//! The responses lie in one buffer as [they are stored](super::codec), so a response has no allocation of its own and a
+//! copy of the session is one. Only a command that is repeated or overtaken searches them.
 
 use bytes::{Buf, BufMut, BytesMut};
 

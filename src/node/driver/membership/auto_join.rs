@@ -1,7 +1,7 @@
 //! `auto_join`: a leader adds waiting nodes as learners, one at a time.
 //!
-//! It adds only nodes that an operator could add with `members add`, and never undoes what an operator did: it replaces
-//! no member, and adds no node that was removed.
+//! The leader adds only nodes that an operator could add with `members add`, and never undoes what an operator did: it
+//! replaces no member, and adds no node that was removed.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ enum Fate {
     Joins,
     /// An operator has to decide; reported once.
     LeftOut(&'static str),
-    /// It is a member, or it is not clear which of two processes to add.
+    /// The node is a member, or it is not clear which of two processes to add.
     Nothing,
 }
 

@@ -136,7 +136,7 @@ struct Late {
     position: usize,
     /// How long it may wait.
     limit: Micros,
-    /// Its position if it passes others.
+    /// The command's position if it passes others.
     new_position: Option<usize>,
 }
 
@@ -243,7 +243,7 @@ impl Passing {
             let allowed = urgent.first_position(&late.command).max(groups.first_position(&late.command));
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
-            // Those that have passed in this check count as if they were all at the front.
+            // Commands that have passed in this check count as if they were all at the front.
             let is_in_time = |position: usize| forecast.wait(before[position] + passed, &late.command) <= limit;
             let passes_all = allowed == 0 && late.position > 0;
             let may_be_late = passes_all && matches!(forecast.bottleneck, Bottleneck::Commits { .. });

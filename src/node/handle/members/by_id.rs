@@ -114,7 +114,7 @@ impl<S> RaftNode<S> {
 struct Call {
     node: AnyNode,
     goal: Goal,
-    /// It is set once a quorum has confirmed the members.
+    /// The data directories that the call keeps to, once a quorum has confirmed the members.
     seen: Option<Incarnations>,
     /// What the call is waiting for.
     obstacle: MembersError,

@@ -6,7 +6,7 @@ use crate::types::{LogIndex, Micros, NodeId};
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// It was offered a snapshot since the last look. A small one is installed before the next.
+    /// The follower was offered a snapshot since the last look. A small one is installed before the next.
     was_offered: bool,
     /// Since when it has needed a snapshot, until it has caught up.
     since: Option<Micros>,

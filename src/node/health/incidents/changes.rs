@@ -10,7 +10,8 @@ use crate::types::{LogIndex, ReplicaId};
 pub(super) struct Changes {
     /// The index of the last configuration that was noted.
     index: LogIndex,
-    /// That configuration, once this node has been a member. A node that joins does not log the cluster's past.
+    /// The configuration at `index`, once this node has been a member. A node that joins does not log the cluster's
+    /// past.
     known: Option<Arc<Configuration>>,
 }
 

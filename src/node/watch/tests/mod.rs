@@ -311,7 +311,7 @@ fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     assert_eq!(words(&mut reads), ["0 has ", "Behind { resume_from: Some(0) }"]);
     assert_eq!(words(&mut other), ["0 has "], "it is not behind");
     assert_eq!(alone.behind.load(Ordering::Relaxed), 2);
-    // It resumes without a loss.
+    // The slow watcher resumes without a loss.
     let mut again = alone.watch(&["/offsets/"], WatchFrom::After(1));
     let told = words(&mut again);
     let told: Vec<&str> = told.iter().map(String::as_str).collect();
