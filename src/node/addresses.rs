@@ -101,6 +101,7 @@ impl Addresses {
         if is_peer_address(advertised) && !self.advertises_listed {
             return None;
         }
+
         let Some(stored) = stored.map(|member| &member.peer_address) else {
             return (!is_peer_address(advertised)).then(|| {
                 format!(
@@ -115,6 +116,7 @@ impl Addresses {
                  members update {node} --address HOST:PORT` (`Change::Update`)"
             ));
         }
+
         let listed = listed_address(&self.listed, node)?;
         (listed != stored).then(|| {
             format!(
@@ -151,6 +153,7 @@ impl Addresses {
             (false, _) if !missing.is_empty() => "a cluster is founded once all listed nodes have met",
             _ => return None,
         };
+
         Some(format!(
             "{need}, and this node does not reach {}: check that each runs with this cluster's credentials, and that \
              its UDP port is open",
@@ -210,6 +213,7 @@ mod tests {
             "shop.localhost:7",
         ];
         let advertised = |list: &[&str]| started(list).advertise;
+
         for local in loopback {
             assert_eq!(advertised(&[local, "localhost:8"]).as_deref(), Some(local));
             for remote in ["10.0.0.2:7", "[fd00::2]:7", "localhost.example:7"] {

@@ -180,6 +180,7 @@ impl NodeContext {
         let machine = view.machine();
         let in_use = InUse::default();
         let labels = NodeLabels::new(cluster, me.node);
+
         Self {
             machine,
             me,
@@ -406,12 +407,14 @@ impl NodeContext {
         needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
         check_fits_log(&payload, self.max_entry_bytes)?;
+
         let metrics = Arc::clone(&self.lease_metrics);
         let count = move |response: AnyResponse| {
             let expired = guarded("expired", || S::expired(response.typed()));
             metrics.count(&expired.unwrap_or_default());
             applied();
         };
+
         let reply = Reply::Callback(Box::new(count));
         self.inbox.propose(PendingProposal::new(EntryKind::Command, payload, reply, Micros::MAX));
         Ok(())

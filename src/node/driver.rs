@@ -176,6 +176,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let snapshot_jobs = snapshots.jobs;
         let snapshots = Snapshots::new(&context, snapshots.options, snapshots.stored, snapshots.unused);
         let readiness = Readiness::new(context.began_empty);
+
         let mut driver = Self {
             core,
             log,
@@ -206,6 +207,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             failure: None,
             stopping: false,
         };
+
         let now = Now { mono: 0, wall: 0 };
         #[cfg(feature = "testing")]
         driver.log_time.advance_to(driver.context.advanced_at_start);
@@ -258,6 +260,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         queues.snapshots.drain(..).for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
         self.release_import_waiters(now);
+
         // Commands and reads follow the events and these checks, so that they meet the present role, room and log time.
         self.check_health(now);
         self.raise_version_if_sole_member(now);
@@ -265,11 +268,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);
+
         let index = self.context.applied_index();
         self.step(now, Input::Applied { index }, Cause::Other);
         for (index, digest) in self.context.digests.take() {
             self.step(now, Input::Digest { index, digest }, Cause::Other);
         }
+
         // This is last, so that all arrivals share the messages that it causes.
         self.step(now, Input::Settle, Cause::Other);
     }
@@ -360,6 +365,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if !self.context.machine.on_disk && (is_busy || self.context.view.is_rebuilding()) {
             self.request_rebuild();
         }
+
         self.reads.refuse(&ReadError::Stopped);
         self.transfer.fail(TransferError::Stopped);
         self.membership.fail_change(ChangeError::Stopped);
@@ -369,9 +375,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.context.pending.abandon_after(self.applying.dispatched);
         self.context.publish_stop();
         self.context.events.close();
+
         drop(self.network);
         // The gauges of the peers end before the log is closed, since a successor in this process may start then.
         drop(self.metrics);
+
         // A state that was not confirmed must not look complete at the next start. An empty log never does.
         if self.context.confirmed.load(Ordering::Relaxed) || self.readiness.is_still_empty {
             self.log.close()

@@ -51,10 +51,12 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
     };
     let decoder = Decoder::start(&context)?;
     let name = format!("raft-{}-driver", context.me.node);
+
     std::thread::Builder::new().name(name).spawn(move || {
         let _cluster = context.labels().span().entered();
         let mut driver = driver();
         driver.set_decoder(decoder);
+
         let event_loop =
             EventLoop { driver, context: Arc::clone(&context), queues: Queues::default(), stop_at: Micros::MAX };
         let task = runtime.spawn(event_loop.run());
@@ -62,6 +64,7 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
             Some(own) => own.block_on(task),
             None => runtime.block_on(task),
         };
+
         // The panic hook has reported a panic.
         stop(ended.ok(), context, snapshotters, &jobs);
     })?;
@@ -85,6 +88,7 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
         context.publish_stop();
         context.pending.abandon_after(0);
     }
+
     // Closing the log takes a while; callers must not wait for it.
     context.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
@@ -92,12 +96,14 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
     if let Some(Err(error)) = driver.map(Driver::close) {
         tracing::error!(node = context.me.node, %error, "the log did not close cleanly");
     }
+
     // These threads hold the directory, which another process may open next.
     for thread in snapshotters.threads {
         let _ = thread.join();
     }
     // Events that arrived meanwhile may hold files, and handles keep the inbox.
     drop(context.inbox.close());
+
     // Once the applier reports the stop, only handles may keep the context and its last view.
     drop(context);
     let _ = jobs.send(ApplyJob::Stop);
@@ -138,10 +144,12 @@ impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
             self.context.confirmed.store(false, Ordering::Relaxed);
             return None;
         }
+
         self.context.inbox.take(&mut self.queues);
         let now = Now::read(&self.context.clock);
         let deadline = self.driver.turn(now, &mut self.queues);
         self.context.end_turn();
+
         if self.driver.stopping() {
             self.stop_at = self.stop_at.min(now.mono + DRAIN);
             let answered = self.context.pending.is_empty() && !self.context.forwarded.any();
@@ -150,6 +158,7 @@ impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
                 return None;
             }
         }
+
         let left = deadline.min(self.stop_at).saturating_sub(self.context.clock.now());
         Some(Duration::from_micros(left.min(LONGEST_SLEEP)))
     }
@@ -192,11 +201,13 @@ mod tests {
             let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
             proposal.id.index = 1;
             assert!(node.turn().is_some());
+
             context.pending.add(std::iter::once(proposal));
             context.inbox.request(Request::Shutdown);
             let earliest = context.clock.now() + 1_000_000;
             assert!(node.turn().is_some());
             assert!((earliest..=context.clock.now() + 1_000_000).contains(&node.stop_at));
+
             if answered {
                 context.pending.abandon_after(0)
             } else {
@@ -219,11 +230,13 @@ mod tests {
             let role = node.context.published().role;
             role == RaftRole::Leader && node.context.commit_index() > 1
         };
+
         while !nodes.iter().any(leads) {
             assert!(nodes[0].context.clock.now() < 60_000_000, "no leader");
             std::thread::sleep(Duration::from_millis(1));
             assert!(nodes.iter_mut().all(|node| node.turn().is_some()));
         }
+
         let leader = nodes.iter_mut().find(|node| leads(node)).expect("found");
         leader.context.inbox.request(Request::Shutdown);
         let waits = leader.turn().is_some();

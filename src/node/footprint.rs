@@ -81,6 +81,7 @@ fn size_of_files(dir: PathBuf) -> Option<u64> {
     let mut dirs = vec![dir];
     let mut files = 0;
     let mut bytes = 0;
+
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).ok()?.flatten() {
             files += 1;

@@ -547,6 +547,7 @@ impl<S> RaftNode<S> {
             }
             applied.await.map_err(|_| WaitError::Stopped)
         };
+
         tokio::time::timeout(deadline, reached)
             .await
             .unwrap_or_else(|_| Err(WaitError::Deadline { wanted: index, applied: context.applied_index() }))
@@ -599,6 +600,7 @@ impl<S> RaftNode<S> {
                 tokio::time::sleep(SNAPSHOT_POLL).await;
             }
         };
+
         let late = || WaitError::Deadline { wanted, applied: self.status().snapshot.map_or(0, |last| last.index) };
         tokio::time::timeout(deadline, taken).await.unwrap_or_else(|_| Err(late()))
     }

@@ -158,6 +158,7 @@ impl SurvivingDirectory {
         let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
         let mut replica = make().map_err(RecoverError::io("making the state machine"))?;
         let state = replica.state();
+
         let place = files.place();
         let owner = (log.verified.cluster, log.genesis());
         let start = log.verified.start;
@@ -169,15 +170,18 @@ impl SurvivingDirectory {
             None => restore_snapshot(state, owner, &place, |take| folder.pick(start, |_| true, take)),
         };
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
+
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
         let restored = (head.last.index > 0).then_some(&head);
         let newest = newest_configuration(state.machine.info(), &log, restored, goes_on)?;
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
+
         let mut at = (head.last, head.time_us);
         if goes_on {
             log.entries_after(head.last.index, |entry| apply(&mut *replica, &configuration.skipped, &mut at, &entry))
                 .map_err(|why| RecoverError::State(why.to_string()))?;
         }
+
         let members = (index, configuration.members().cloned().collect());
         let mut plan = plan(dir, &log.verified, members);
         plan.snapshot = stored.map(|stored| stored.last);
@@ -186,6 +190,7 @@ impl SurvivingDirectory {
         plan.digest = replica.state().digest();
         let skipped = configuration.skipped.iter().copied();
         plan.skipped = skipped.filter(|skipped| *skipped <= at.0.index).collect();
+
         let directory = Self { time_us: at.1, configuration, plan, _lock: lock };
         Ok((directory, replica))
     }
@@ -223,6 +228,7 @@ fn resume_store<F: Files>(
     let Some(head) = head.map_err(|why| RecoverError::State(why.to_string()))? else {
         return Ok(None);
     };
+
     let last = head.last;
     let found = &log.verified;
     let why = if state.progress.owner != (found.cluster, ReplicaId::new(found.node, found.incarnation)) {
@@ -252,6 +258,7 @@ fn newest_configuration<F: Files>(
             None => Ok((index, read)),
         }
     };
+
     let known = head.map_or(0, |head| head.configuration.0);
     let in_log = log.configurations().filter(|entry| entry.id.index > known);
     match (in_log.last().filter(|_| goes_on), head) {

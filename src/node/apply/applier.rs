@@ -138,6 +138,7 @@ impl<S: StateMachine> Applier<S> {
         }
         let policy = has_own_thread.then(|| new_policy(&view.current()));
         advise_of_ignored_fields(&context, &view.current().state.machine);
+
         Self {
             context,
             view,
@@ -192,6 +193,7 @@ impl<S: StateMachine> Applier<S> {
                 self.first_pending = Some(0);
             }
         }
+
         // A snapshot is still taken: the leader may have dropped the entries that this replica lacks, and a restart
         // then continues after the entry that stopped the state machine. A store has rolled that entry back, and is
         // sent to peers, which a skip may need.
@@ -212,16 +214,19 @@ impl<S: StateMachine> Applier<S> {
             }
             work
         };
+
         let unviewed = self.view.release();
         self.quarantined |= done.is_err();
         if self.quarantined {
             self.outcomes.clear();
         }
+
         if let Some(last) = last {
             let is_postponed = S::ON_DISK && self.is_postponed();
             self.answer_through(if is_postponed { self.view.index() } else { last });
             self.free_outdated();
         }
+
         self.quarantined |= unviewed.is_some();
         done.and(unviewed.map_or(Ok(()), Err))
     }
@@ -244,6 +249,7 @@ impl<S: StateMachine> Applier<S> {
                 None => proposal.abandon(),
             }
         }
+
         if !to_peers.is_empty() {
             self.context.inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
@@ -271,9 +277,11 @@ impl<S: StateMachine> Applier<S> {
                 } else {
                     self.apply_in_memory(current, &runs, last)?
                 };
+
                 let count = current.at.index - before;
                 let took = begun.elapsed().saturating_sub(waited);
                 self.publish(current);
+
                 let metrics = &self.context.metrics;
                 metrics.applies_took.record(took.as_secs_f64());
                 metrics.applied_entries.record(count as f64);
@@ -411,6 +419,7 @@ impl<S: StateMachine> Applier<S> {
     fn restore(&mut self, current: &mut CurrentState<S>, restoring: Restoring) -> Result<(), ApplyError> {
         let Restoring { last, time_us, put, done } = restoring;
         let hidden = current.hidden;
+
         let put = catch_unwind(AssertUnwindSafe(|| {
             // A state machine that has stopped is not shown again, so its readers would wait in vain.
             if !S::KEEPS_VIEW_DURING_IMPORT && !self.quarantined {
@@ -422,6 +431,7 @@ impl<S: StateMachine> Applier<S> {
         }));
         current.hidden = true;
         let put = put.unwrap_or_else(|panic| Err(LoadError::Machine(panic_text(&panic))));
+
         let restored = match &put {
             Ok(Ok(())) => {
                 current.at = last;
@@ -444,6 +454,7 @@ impl<S: StateMachine> Applier<S> {
             }
             Err(why) => Err(ApplyError::Snapshot { last, why: why.clone() }),
         };
+
         done(put.unwrap_or_else(Err));
         restored
     }
@@ -471,14 +482,18 @@ impl<S: StateMachine> Applier<S> {
         }
         self.begin_slice(queued);
         self.keep_initial(current);
+
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
+
         for entry in runs.iter().flat_map(|run| entries_in(run)) {
             if self.context.is_halted() {
                 break;
             }
+
             waited += self.attend_to_readers(current);
             self.apply_next(current, following(current.at.index, entry)?)?;
+
             if self.slice.count() && self.policy.is_some() {
                 self.end_slice(current, true);
                 self.answer_so_far(current);
@@ -487,6 +502,7 @@ impl<S: StateMachine> Applier<S> {
                 waited += self.withdraw_view(Duration::ZERO);
             }
         }
+
         self.end_slice(current, false);
         Ok(waited)
     }
@@ -532,16 +548,19 @@ impl<S: StateMachine> Applier<S> {
         let Some(limit) = self.policy.as_ref().and_then(CopyPolicy::fingerprint_wait) else {
             return waited;
         };
+
         // Only one command waits for it, even if `Serialize` hangs.
         let fingerprint = std::mem::take(&mut self.fingerprint);
         if let Some(cancelled) = fingerprint.upgrade() {
             cancelled.store(true, Ordering::Relaxed);
         }
+
         while fingerprint.strong_count() > 0
             && let Some(slept) = pause(waited, limit.saturating_sub(waited))
         {
             waited += slept;
         }
+
         self.slice.exclude(waited);
         waited
     }
@@ -586,6 +605,7 @@ impl<S: StateMachine> Applier<S> {
                 policy.note_command(begun.elapsed());
             }
         }
+
         current.at = id;
         current.time_us = time_us;
         if self.context.digests.wants(id.index) {
@@ -638,12 +658,14 @@ impl<S: StateMachine> Applier<S> {
         let time_us = current.time_us;
         self.context.set_sessions(current.state.sessions.len());
         self.context.publish_applied(index, time_us);
+
         // While the state is locked, no reader can replace the old view and so be the one that frees it.
         if let (Some(_), Some(views)) = (&self.policy, self.view.memory_views())
             && let Some(outdated) = views.retire(index)
         {
             self.outdated = Some(outdated);
         }
+
         let restored = std::mem::take(&mut self.restored);
         if S::TELLS_CHANGES {
             let feed = &self.context.feed;

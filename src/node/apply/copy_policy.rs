@@ -281,11 +281,13 @@ impl CopyPolicy {
             Withdrawal::Kept => false,
             Withdrawal::Returned | Withdrawal::Held => true,
         };
+
         // Commands get most of the time even if `view` or `digest` is slow.
         self.next_view_at = is_withdrawn.then(|| Instant::now() + VIEW_INTERVAL.max(4 * making));
         if self.shared_with == SharedWith::Snapshot {
             return;
         }
+
         self.shared_with = match withdrawal {
             Withdrawal::Returned => SharedWith::Nothing,
             _ => SharedWith::View,
@@ -293,6 +295,7 @@ impl CopyPolicy {
         if self.shared_with == SharedWith::View {
             self.hidden.note_sharing(processor_time);
         }
+
         if self.treatment() == Treatment::Await {
             *self.budget.was_in_vain.get_or_insert(false) |= withdrawal == Withdrawal::Held;
             self.hidden.note_withdrawal();

@@ -93,11 +93,13 @@ impl HiddenCopies {
             }
             return Some(elapsed);
         };
+
         let begun = clock();
         let elapsed = free()?;
         let work = begun.saturating_sub(shared_at);
         // What took less time to make than to free was removed and not copied, as by a `clear`.
         let freeing = clock().saturating_sub(begun).min(elapsed).min(work);
+
         if work > self.explained && work > freeing * MOST_WORK_PER_FREEING {
             // Large values are slow to free only when the allocator returns them to the system,
             // so one such case refutes.
@@ -160,12 +162,14 @@ mod tests {
         let time = Cell::new(0);
         let clock = || Duration::from_micros(time.get());
         let mut kept = Vec::new();
+
         for job in jobs {
             hidden.begin_job(job.entries, job.bytes);
             if hidden.cost().is_some() {
                 hidden.note_withdrawal();
                 continue;
             }
+
             hidden.note_sharing(clock);
             time.set(time.get() + job.work);
             let free = || {

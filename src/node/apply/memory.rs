@@ -26,12 +26,14 @@ impl Memory {
     fn from_files(read: impl Fn(&Path) -> String) -> Option<Self> {
         let [machine, status, limits, groups] =
             ["meminfo", "self/status", "self/limits", "self/cgroup"].map(|name| read(&Path::new("/proc").join(name)));
+
         let mut free = number(&machine, "MemAvailable:")? << 10;
         for (limit, used) in [("Max address space", "VmSize:"), ("Max data size", "VmData:")] {
             if let (Some(limit), Some(used)) = (number(&limits, limit), number(&status, used)) {
                 free = free.min(limit.saturating_sub(used << 10));
             }
         }
+
         for [controller, mount, limit, usage, prefix] in CGROUPS {
             let separator = format!(":{controller}:/");
             let own = groups.lines().find_map(|line| line.split_once(&separator));
@@ -46,6 +48,7 @@ impl Memory {
             };
             free = Path::new(own.unwrap_or_default().1).ancestors().filter_map(room).fold(free, u64::min);
         }
+
         let heap = number(&status, "RssAnon:").or_else(|| number(&status, "VmRSS:"))? << 10;
         Some(Self { free, heap })
     }
@@ -72,8 +75,10 @@ fn the_tightest_limit_counts_and_cached_pages_are_free() {
         };
         Memory::from_files(read).expect("known").free
     };
+
     assert_eq!(free(&[]), 9 << 10);
     assert_eq!(free(&[("/proc/self/limits", "Max address space  2050  unlimited")]), 2);
+
     let second = [
         ("/sys/fs/cgroup/pod/app/memory.max", "max"),
         ("/sys/fs/cgroup/pod/memory.max", "1000"),
@@ -81,10 +86,12 @@ fn the_tightest_limit_counts_and_cached_pages_are_free() {
         ("/sys/fs/cgroup/pod/memory.stat", "inactive_file 20\nactive_file 3"),
     ];
     assert_eq!(free(&second), 123);
+
     let first = [
         ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "500"),
         ("/sys/fs/cgroup/memory/memory.usage_in_bytes", "450"),
     ];
     assert_eq!(free(&first), 50);
+
     assert_eq!(Memory::from_files(|_| String::new()), None);
 }

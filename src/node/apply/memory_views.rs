@@ -170,6 +170,7 @@ impl<V> MemoryViews<V> {
             // The view is closed, or the state is being rebuilt.
             _ => {}
         }
+
         reader().join(&mut readers.waiting);
         self.wanted.store(true, Ordering::Relaxed);
         None
@@ -231,6 +232,7 @@ impl<V> MemoryViews<V> {
         if treatment == Treatment::Keep {
             return Withdrawal::Kept;
         }
+
         let mut waits = treatment == Treatment::Await;
         while waits && readers.newest.as_ref().is_some_and(View::is_held) {
             readers.closed = true;
@@ -239,6 +241,7 @@ impl<V> MemoryViews<V> {
             readers = self.readers();
         }
         readers.closed = false;
+
         let held = readers.newest.as_ref().filter(|view| view.is_held());
         let withdrawal = held.map_or(Withdrawal::Returned, |_| Withdrawal::Held);
         if let (Some(view), Treatment::Await) = (held, treatment) {
@@ -298,11 +301,13 @@ impl<V> MemoryViews<V> {
         if let Some(view) = rebuilt.filter(|view| view.index() >= served) {
             readers.replace(view);
         }
+
         let is_lost = readers.newest.is_none();
         let current = readers.at_least(index).map(|view| Arc::clone(&view.applied));
         let Some(failure) = &mut readers.failure else {
             return;
         };
+
         failure.is_rebuilding = false;
         if is_lost {
             failure.last_resort = last_resort.map(|view| view.applied);

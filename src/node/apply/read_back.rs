@@ -59,10 +59,12 @@ impl ReadBack {
         if (self.memory)().is_some_and(|memory| memory.free < needed.min(memory.heap) / 2 * 3) {
             return self.skip();
         }
+
         let mut decoder = match guarded("digest", || state.into_decoder()) {
             Ok(decoder) => decoder,
             Err(panic) => return Err(io::Error::other(Unreadable::as_a_whole(panic))),
         };
+
         let read = loop {
             seek_to_state(file)?;
             let mut input = Input { file, pace, error: None };
@@ -72,6 +74,7 @@ impl ReadBack {
                 return self.skip();
             }
             input.error.map_or(Ok(()), Err)?;
+
             let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
             self.unreadable = read.as_ref().err().cloned();
             // Only the first pass asks for another one.
@@ -79,6 +82,7 @@ impl ReadBack {
                 break read;
             }
         };
+
         let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
         let changed = before.zip(after).filter(|(before, after)| before.hash != after.hash);
         Ok(changed.map(|(before, after)| {

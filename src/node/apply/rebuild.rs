@@ -67,11 +67,13 @@ pub(super) fn rebuild<S: StateMachine>(
     let last = view.index().max(served);
     // The replay overwrites this state, and may fail before it has caught up with it.
     let last_resort = current.try_view().ok();
+
     let mut rebuilt = None;
     let replay = || {
         if is_cancelled() {
             return Err(RebuildError::Cancelled);
         }
+
         restore(current, history.snapshot, initial)?;
         // If `view` itself panics, it may do so again at the end. The first state that may be served then has to do.
         let fallback = last_resort.is_none().then(|| served.max(current.at.index));
@@ -81,6 +83,7 @@ pub(super) fn rebuild<S: StateMachine>(
             }
         };
         note_view(current);
+
         let mut runs = history.runs;
         while current.at.index < last {
             let run = runs.next().ok_or(RebuildError::LogEnds(current.at.index))??;
@@ -101,6 +104,7 @@ pub(super) fn rebuild<S: StateMachine>(
         }
         Ok(())
     };
+
     let replayed = catch_unwind(AssertUnwindSafe(replay));
     view.end_rebuild(rebuilt, last_resort);
     replayed.unwrap_or_else(|panic| Err(RebuildError::Panicked(panic_text(&panic))))

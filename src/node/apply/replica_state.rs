@@ -79,10 +79,12 @@ impl<S: StateMachine> ReplicaState<S> {
             self.machine.begin_term_and_tell(&context_of(&entry), changes);
             changes.end();
         }
+
         upgrade::<S>(&mut self.version, &entry, changes, |version, changes| {
             self.machine.upgrade(&context_of(&entry), version, changes);
             Ok(())
         })?;
+
         apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
             changes.begin(context.index, context.time_us);
             let response = self.machine.apply_payload(context, command, changes);
@@ -106,6 +108,7 @@ impl ReplicaState<dyn DynMachine> {
         if let Err(why) = info.check_versions(versions, READ_LEVEL) {
             return Ok(Err(LoadError::Unsupported(why)));
         }
+
         let mut table = Vec::new();
         let read = file.take(len).read_to_end(&mut table);
         let table = match read {
@@ -117,6 +120,7 @@ impl ReplicaState<dyn DynMachine> {
             Ok(table) => table,
             Err(why) => return Ok(Err(why)),
         };
+
         let restored = with_second_pass(|rewinds| {
             if rewinds {
                 file.seek_to_state()?;
@@ -126,9 +130,11 @@ impl ReplicaState<dyn DynMachine> {
         if let Err(error) = restored {
             return Ok(Err(LoadError::Machine(error.to_string())));
         }
+
         self.sessions = table;
         self.version = versions.machine;
         self.restored_bytes = file.size().saturating_sub(len);
+
         let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
         if rest > 0 || !file.is_read() {
             return Err(LoadError::LeftOver);
@@ -235,11 +241,13 @@ fn command<S: StateMachine>(
         let response = apply(context, command)?;
         return Ok(Ok(Some(response)));
     };
+
     let mut response = None;
     let verdict = sessions.apply(context.time_us, at, S::COMPARES_SESSIONS, || {
         let response = response.insert(apply(context, command)?);
         Ok::<_, EntryError>(S::encode_response(response))
     });
+
     match verdict? {
         Verdict::Apply => Ok(Ok(response)),
         Verdict::Repeat(answer) => {

@@ -275,6 +275,7 @@ impl<F: Files> Snapshotter<F> {
             read.fetch_add(bytes as u64, Ordering::Relaxed);
             (self.pace)(bytes)
         };
+
         let export = match cut.state {
             Exported::Parts(parts) => Export::new(head, &sessions.encode(), parts, &mut count),
             Exported::Stream(machine) => {
@@ -297,6 +298,7 @@ impl<F: Files> Snapshotter<F> {
                 }
             }
         };
+
         match export {
             Ok(export) => SnapshotEvent::Exported(Arc::new(export)),
             Err(error) => SnapshotEvent::ExportFailed(error.to_string()),
@@ -325,6 +327,7 @@ impl<F: Files> Snapshotter<F> {
             })?;
             Ok((sum, Some(SnapshotEvent::ReadBack(finding))))
         });
+
         match written {
             Ok((sum, event)) => {
                 let stored = StoredSnapshot { last: head.last, time_us: head.time_us, sum };
@@ -428,6 +431,7 @@ mod tests {
             snapshotter.push(job);
             matches!(snapshotter.step(), Some(SnapshotEvent::Took { .. }))
         };
+
         assert!(answers(SnapshotJob::Offer { from, offer }));
         for first in [true, false] {
             let bytes = vec![bytes.clone()];

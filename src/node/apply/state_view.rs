@@ -324,6 +324,7 @@ impl<S: StateMachine> StateView<S> {
                 return None;
             }
         };
+
         let make = || {
             let mut current = self.try_current()?;
             if current.hidden {

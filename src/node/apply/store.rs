@@ -62,6 +62,7 @@ impl ReplicaState<dyn DynMachine> {
         // After a kill, the last transactions may be in the page cache only.
         self.sync_store()?;
         let records = with_store(self.machine.store(), |store| store.records())?;
+
         let start = log.snapshot();
         self.progress.owner = owner;
         // A log that starts after a snapshot has the whole state, which replaces that of the store.
@@ -78,6 +79,7 @@ impl ReplicaState<dyn DynMachine> {
                 None => {}
             }
         }
+
         let (cluster, replica) = self.progress.owner;
         let last = self.progress.last;
         if (cluster, replica) != owner {
@@ -85,6 +87,7 @@ impl ReplicaState<dyn DynMachine> {
             return Err(refused(&why));
         }
         self.version = versions_in(&self.progress.configuration.1).machine;
+
         let folder = SnapshotFolder::new(log.files());
         let fits = |last: LogId| log.term(last.index) == Some(last.term);
         if last.index < start.index {
@@ -101,6 +104,7 @@ impl ReplicaState<dyn DynMachine> {
             let why = format!("it is ahead of the log, which lacks entry {last}");
             return Err(refused(&why));
         }
+
         // The store needs none of them, and each is as large as it.
         let all = folder.list();
         let removed = all.and_then(|snapshots| snapshots.into_iter().try_for_each(|last| folder.remove(last)));
@@ -222,6 +226,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let mut progress = self.progress.clone();
         let mut sessions = self.sessions.clone();
         let mut version = self.version;
+
         let stopped = with_store(self.machine.disk_store(), |store| {
             let hooks = store.hooks();
             let mut stopped = None;
@@ -243,6 +248,7 @@ impl<S: StateMachine> ReplicaState<S> {
                         });
                         outcome(entry.id, applied?);
                     }
+
                     if entry.kind == EntryKind::Configuration {
                         progress.configuration = (index, entry.payload.to_vec());
                     }
@@ -254,6 +260,7 @@ impl<S: StateMachine> ReplicaState<S> {
                 }
                 Ok(progress.changes(&sessions, (&self.progress, &self.sessions)))
             });
+
             match done {
                 Err(why) if may_be_temporary && why.is::<TemporaryError>() => Err(why),
                 _ if stopped.is_some() => Ok(stopped),
@@ -261,6 +268,7 @@ impl<S: StateMachine> ReplicaState<S> {
             }
         });
         stopped?.map_or(Ok(()), Err)?;
+
         self.progress = progress;
         self.sessions = sessions;
         self.version = version;
@@ -286,6 +294,7 @@ fn apply_one<S: StateMachine>(
             let applied = (hooks.upgrade)(version).map(|command| apply(&context_of(&entry), command, changes));
             applied.transpose().map(drop).map_err(&mut failed)
         })?;
+
         let mut apply = |context: &ApplyContext, command| {
             changes.begin(context.index, context.time_us);
             let response = apply(context, command, changes);
@@ -299,6 +308,7 @@ fn apply_one<S: StateMachine>(
         }
         apply_entry::<S>(sessions, entry, before.time_us, |context, payload| apply(context, S::decode(payload)?))
     }));
+
     let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));
     applied.map_err(|why| (why, original))
 }

@@ -65,6 +65,7 @@ impl Progress {
         };
         let mut progress = fixed.as_bytes().to_vec();
         progress.extend(self.skipped.iter().flat_map(|index| index.to_le_bytes()));
+
         let mut changes = vec![(PROGRESS, Some(progress))];
         if self.configuration != before.0.configuration {
             let record = [&index.to_le_bytes(), payload.as_slice()].concat();
@@ -88,6 +89,7 @@ impl Progress {
             Some(&VERSION) => {}
             Some(_) => return Err("a newer release wrote it"),
         }
+
         let (fixed, skipped) = Fixed::read_from_prefix(&progress).map_err(|_| DAMAGED)?;
         let skipped = <[U64]>::ref_from_bytes(skipped).map_err(|_| DAMAGED)?;
         let configuration = records.remove(&CONFIGURATION).ok_or(DAMAGED)?;
@@ -96,6 +98,7 @@ impl Progress {
         if sessions.digest() != fixed.sessions_digest.get() || index != fixed.configuration_index {
             return Err(DAMAGED);
         }
+
         let replica = ReplicaId::new(fixed.node.get(), Incarnation(fixed.incarnation));
         let progress = Self {
             owner: (ClusterId(fixed.cluster), replica),
@@ -129,9 +132,11 @@ mod tests {
                 };
             }
         }
+
         let decode = |records| Progress::decode(records, SessionLimits::default());
         let (read, table) = decode(records.clone()).expect("valid").expect("bound");
         assert_eq!((read.skipped, table.encode()), (vec![7], sessions.encode()));
+
         for key in records.keys().take(3) {
             let mut damaged = records.clone();
             damaged.entry(*key).or_default().pop();

@@ -78,6 +78,7 @@ impl<T> StoreViews<T> {
         if readers.suspended {
             return reader.join(&mut readers.waiting);
         }
+
         let shared = || readers.shared.upgrade().filter(is_recent);
         if let Some(view) = readers.kept.clone().or_else(shared) {
             return reader.answer(Ok(view));
@@ -85,6 +86,7 @@ impl<T> StoreViews<T> {
         if let Some(opened) = open() {
             return reader.answer(self.share(&mut readers, opened));
         }
+
         reader.join(&mut readers.waiting);
     }
 
@@ -100,6 +102,7 @@ impl<T> StoreViews<T> {
         if readers.suspended {
             return;
         }
+
         let mut common = readers.kept.clone().map(Ok);
         for reader in std::mem::take(&mut readers.waiting) {
             if reader.has_left() {

@@ -44,6 +44,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let applied = self.context.applied_index();
         while self.applying.backlog.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
+
         let end = self.core.last_applicable(&self.applying.skips.known);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction. A bound on pinned pages would limit its rate.
@@ -52,6 +53,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         } else {
             (self.log.end_to_hold(applied, end, PINNED_BYTES), APPLY_BACKLOG)
         };
+
         while self.applying.dispatched < end
             && bytes < most_bytes
             && self.failure.is_none()
@@ -82,6 +84,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
             }
         }
+
         let behind = self.applying.dispatched < self.core.commit() || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
         self.context.set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
@@ -118,6 +121,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some((index, committed)) = self.core.committed_configuration().cloned() else {
             return;
         };
+
         for skipped in &committed.skipped {
             if !self.applying.skips.known.contains(skipped) {
                 self.applying.skips.known.push(*skipped);
@@ -148,6 +152,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.applying.skips.known.contains(&index) {
             return skipped_now(index);
         }
+
         // An entry that does not decode is almost always that of a newer program.
         let is_unread = self.context.stopped_unread.load(Ordering::SeqCst);
         let has_retried = self.context.stopped_retrying.load(Ordering::SeqCst);
@@ -161,6 +166,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let remedy = "; nothing is lost: restart this node with a program that can apply the entry";
             (remedy, (!is_unread).then_some("If there can be none"))
         };
+
         let is_upgrade = self.core.configurations().iter().any(|(at, _)| *at == index);
         match skip_if.filter(|_| !is_upgrade) {
             Some(condition) => format!(

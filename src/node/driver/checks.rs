@@ -41,10 +41,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.checked_at = now.mono;
         // Time in which the process was paused says nothing about its disk or its peers.
         let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
+
         self.check_claims(now);
         self.membership.warn_of_single(&self.core);
         self.advise_if_too_old();
         self.compare_states(now);
+
         let is_out_of_room = self.health.room.check(&facts!(self, now), elapsed);
         self.core.set_out_of_room(is_out_of_room);
         self.end_commands_per_sync(now);
@@ -52,6 +54,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some((leader, query)) = self.health.room.ask_leader(&facts!(self, now)) {
             self.query(leader, query);
         }
+
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);
         self.health.slow_syncs.check(&self.core, now.mono);
@@ -98,6 +101,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if !self.core.is_leader() {
             self.context.clear_failure(Retried::Timers);
         }
+
         if contact.was_away {
             self.readiness.start_over(&mut self.context.published().standing);
         }
@@ -105,6 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let id = self.reads.next_attempt();
             self.step(now, Input::Read { id }, Cause::Other);
         }
+
         if let Some((leader, query)) = self.health.progress.measure_lag(&facts!(self, now), elapsed) {
             self.query(leader, query);
         }
@@ -145,6 +150,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some((by, why)) = self.core.take_stretch() else {
             return;
         };
+
         // A stretch is twice the measured time, so such a pause was at least half of that.
         let since = now.mono.saturating_sub(by + STATUS_INTERVAL);
         let links = &self.context.links;
@@ -153,6 +159,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         } else {
             (why.to_string(), why.peer(links.slowest()))
         };
+
         let link = peer.and_then(|peer| links.of(peer));
         tracing::info!(
             node = self.context.me.node,

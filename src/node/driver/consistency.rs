@@ -34,6 +34,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             && batches().map(|batch| batch.bytes).sum::<usize>() == self.proposals.uncommitted_bytes;
         let dispatched = (snapshot..=core.commit()).contains(&self.applying.dispatched)
             && self.applying.backlog.back().is_none_or(|(last, _)| *last == self.applying.dispatched);
+
         first_false([
             ("its log", in_log == in_core),
             ("its log's start", core.log_start().index <= snapshot),

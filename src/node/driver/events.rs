@@ -137,6 +137,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.readiness.note_leader(self.core.term(), &mut published.standing);
             }
         }
+
         published.genesis = self.core.genesis();
         published.role = self.core.role();
         published.term = self.core.term();
@@ -153,11 +154,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.configuration = configuration.cloned();
             published.configured = self.core.configured_at();
         }
+
         published.commit = self.core.commit();
         let committed = self.core.committed_configuration();
         if published.committed.as_ref().map(|(index, _)| *index) != committed.map(|(index, _)| *index) {
             published.committed = committed.cloned();
         }
+
+        // The rest is published at intervals, but at once after a change of members, a failure or a shutdown.
         let ended = published.failure != self.failure || published.stopping != self.stopping;
         if now.mono >= self.next_status || !same || ended {
             self.next_status = now.mono + STATUS_INTERVAL;
@@ -173,6 +177,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.findings.note_agreement(self.core.agreed_digest_index());
             published.failure.clone_from(&self.failure);
             self.publish_peers(now, &mut published);
+
             let indexes = (self.core.commit(), self.core.applied());
             let node = &self.context.metrics;
             node.show(&published, &self.context.budgets, indexes);
@@ -180,11 +185,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             if let Some(room) = self.log.disk_room() {
                 self.metrics.show_disk(room);
             }
+
             let proposals = &mut self.proposals;
             let queued = std::mem::take(&mut proposals.most_queued);
             node.proposals_queued.set(queued as f64);
             node.uncommitted_bytes.set(proposals.uncommitted_bytes as f64);
             node.snapshot_bytes.set(self.snapshots.newest_bytes() as f64);
+
             let leads = published.role == RaftRole::Leader;
             let stalled_for = |node| self.health.progress.follower_stalled_for(node);
             self.metrics.peers.show(leads, &published.peers, now.mono, stalled_for);

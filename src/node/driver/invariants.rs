@@ -98,10 +98,12 @@ impl DriverObserver {
             return Ok(());
         }
         self.listen()?;
+
         let stale = driver.stale_status();
         if stale.is_none() {
             self.current_at = now;
         }
+
         let stale = stale.filter(|_| now >= self.current_at + STATUS_INTERVAL);
         let wrong = driver.wrong_status().or(stale);
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
@@ -111,6 +113,7 @@ impl DriverObserver {
             let wrong_snapshots = first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
             wrong = wrong.or(wrong_snapshots).or_else(|| driver.wrong_memory(now, deadline));
         }
+
         self.repairing = driver.core.is_repairing();
         self.before = (driver.core.last(), driver.snapshots.counters());
         wrong.map_or(Ok(()), |what| Err(format!("is wrong about {what}")))
@@ -147,10 +150,12 @@ impl DriverObserver {
         // A store reports an install once it has imported the snapshot.
         let imports = driver.context.machine.on_disk && driver.snapshots.under_way() > 0;
         let installed = imports || heard.installed == counters.installed;
+
         let kept = last.index <= core.log_start().index
             || core.term_at(last.index) == Some(last.term)
             || counters.installed > before.installed;
         let truncated = heard.truncated.is_some_and(|from| from <= last.index);
+
         // The core's advice ends with a repair. The finding on states that differ has no event.
         let repaired = self.repairing && !core.is_repairing();
         let advised = driver.context.published().findings.of_cluster().all(|finding| match finding {
@@ -158,6 +163,7 @@ impl DriverObserver {
             Finding::StatesDiffer { .. } => true,
             _ => heard.advice.contains(&finding.to_string()),
         });
+
         first_false([
             ("its advice", advised),
             ("events of elections", heard.leads == leads),
@@ -200,6 +206,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let leading = leading.filter(|_| core.is_leader() && serves && !self.stopping);
         let members = shown.configuration.as_ref() == core.configuration();
         let configured = core.is_blank() || shown.configured == core.configured_at();
+
         first_false([
             ("its role", shown.role == core.role()),
             ("its term", shown.term == core.term()),
@@ -230,6 +237,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let differ = shown.findings.get(Check::States);
         let agrees =
             matches!(differ, Some(Finding::StatesDiffer { index, .. }) if *index <= core.agreed_digest_index());
+
         first_false([
             ("its peers", peers.eq(shown.peers.iter().copied())),
             ("the nodes that it awaits", listed.eq(awaited)),

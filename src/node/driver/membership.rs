@@ -204,6 +204,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.membership.held = Some(request);
             return;
         }
+
         let at = request.at;
         let expected = request.expected;
         let changes = &request.changes;
@@ -219,6 +220,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 return;
             }
         };
+
         let ChangeRequest { changes, reply, .. } = request;
         if let Some(text) = refusal {
             tracing::warn!(node = self.context.me.node, "{text}");
@@ -226,6 +228,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.context.emit_unlogged(NodeEvent::ChangeRefused { why });
             return reply.send(Err(why));
         }
+
+        // The reply is in place before the step, since the core may refuse the change within it.
         self.membership.change = Some((LogId::default(), reply));
         self.step(now, Input::Change { expected, changes }, Cause::Other);
         let began = LogId::new(self.core.term(), self.core.configured_at());

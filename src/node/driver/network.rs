@@ -45,6 +45,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let first = append.prev.index + 1;
         let last = last.min(append.prev.index + u64::from(limits::MAX_FRAME_ENTRIES));
         let seq = append.seq;
+
         let read = if first <= last {
             let Some(read) = self.log.try_read(to, first, last, max_bytes).transpose() else {
                 return self.fetch_for(now, to, &append);
@@ -61,6 +62,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 return self.fail(now, format!("cannot read entries for node {to}: {error}"));
             }
         };
+
         append.count = (end - append.prev.index) as u32;
         let outcome = self.network.send(to, &Message::Append(append), &runs);
         let sent = (outcome == SendOutcome::Sent).then_some((end, bytes));
@@ -180,12 +182,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 return;
             }
         };
+
         let known = self.core.packed_support();
         // A leader may repeat entries of a version that a snapshot has replaced here.
         let mut new = configurations.iter().filter(|(index, _)| *index > self.core.commit());
         if let Some(why) = new.find_map(|(_, read)| self.context.machine.check_versions(read.versions(), known).err()) {
             return self.step(now, Input::Fail { reason: why.to_string() }, Cause::Other);
         }
+
         if let Message::AppendAck(ack) = &message {
             trace::acknowledged(self.context.me.node, from, ack);
         }
@@ -198,6 +202,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             protocol_log::received(self.context.me.node, from.node, &message);
             self.health.incidents.note_received(now.mono, from.node, &message);
         }
+
         let summary = EntrySummary {
             first: entries.first(),
             count: entries.count(),
@@ -211,6 +216,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             _ => Cause::Entries(entries),
         };
         self.step(now, input, cause);
+
         if message.term() == self.core.term() {
             self.health.progress.note_message(now.mono, &message);
         }

@@ -277,6 +277,7 @@ impl Proposals {
     ) {
         let count = proposals.len() as u64;
         context.metrics.batches.record(count as f64);
+
         let mut bytes = 0;
         let mut deadline = 0;
         let mut index = first;
@@ -293,6 +294,7 @@ impl Proposals {
             proposal
         });
         context.pending.add(appended);
+
         self.uncommitted.push_back(Uncommitted { first, last: first + count - 1, bytes, appended: now.mono, deadline });
         self.uncommitted_bytes += bytes;
     }
@@ -316,8 +318,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
         }
+
         let waiting = self.proposals.queued.len() + proposals.len();
         self.proposals.most_queued = self.proposals.most_queued.max(waiting);
+
         if !self.core.is_leader() || self.stopping || self.failure.is_some() {
             self.pass_on(now, proposals);
             return false;
@@ -332,6 +336,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.shed_proposals();
             return false;
         }
+
+        // While nothing is queued and all is admitted, the proposals need not pass through the queue.
         let unapplied = self.core.last().index.saturating_sub(applied);
         if !self.proposals.backlog.is_limited(now.mono)
             && self.proposals.queued.is_empty()
@@ -341,6 +347,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.append(now, proposals);
             return false;
         }
+
+        // One more than the admitted is tried, which tells whether room or admission holds the rest back.
         self.proposals.queue_all(proposals);
         let admitted = self.proposals.admit_queued(now.mono, &self.core, unapplied, self.health.disk.stalls());
         let fitting = self.proposals.fitting(admitted + 1, self.room());
@@ -406,6 +414,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         } else {
             each.saturating_mul(queued.len()) > limit.saturating_sub(used)
         };
+
         let budget = match (self.log.disk_full(), self.health.disk.stalls()) {
             (true, _) => LeaderLimit::DISK,
             _ if self.context.store_is_failing() => LeaderLimit::STORE,
@@ -415,6 +424,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             _ if self.core.is_out_of_room() => LeaderLimit::STALLED_DISK,
             _ => return,
         };
+
         for proposal in self.proposals.queued.drain(..) {
             proposal.answer(Err(budget.used_up()));
         }
@@ -430,10 +440,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         } else if has_large {
             self.proposals.backlog.note_large(now.mono);
         }
+
         let overtaking = |proposal: &mut PendingProposal| !proposal.may_append();
         for proposal in proposals.extract_if(.., overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         }
+
         if !proposals.is_empty() {
             let count = proposals.len() as u32;
             self.step(now, Input::Propose { count }, Cause::Proposals(proposals));

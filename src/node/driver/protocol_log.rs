@@ -42,9 +42,11 @@ impl ProtocolLog {
             let last = core.last();
             tracing::debug!(target: TARGET, node, term, round, pre_vote, %last, "this node campaigns");
         }
+
         if !core.is_leader() {
             return;
         }
+
         if std::mem::replace(&mut self.led_term, term) != term {
             self.peers.clear();
         }

@@ -96,6 +96,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             self.context.may_found.send_replace(false);
         }
+
         let applied = self.context.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.is_some_and(|index| index <= self.core.commit()) {
@@ -106,6 +107,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.context.confirmed.store(true, Ordering::Release);
             self.readiness.note_caught_up(&mut self.context.published().standing);
         }
+
         let term = Some(self.core.term());
         let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
         let caught_up = || self.readiness.leading == term || self.core.term_at(applied) == term;

@@ -100,12 +100,14 @@ impl Reads {
             expire(&mut attempt.readers);
         }
         self.attempts.retain(|attempt| !attempt.readers.is_empty());
+
         let horizon = now.saturating_sub(RETRY_HEARTBEATS * self.heartbeat);
         let oldest = self.attempts.front();
         let again = has_leader && oldest.is_some_and(|oldest| oldest.at < horizon);
         if again {
             self.attempts.iter_mut().for_each(|attempt| attempt.at = now);
         }
+
         let idle = self.queued.is_empty() && self.attempts.is_empty();
         self.next_look = if idle { Micros::MAX } else { now + self.heartbeat };
         again
@@ -118,6 +120,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if readers.is_empty() && self.reads.next_look == Micros::MAX {
             return;
         }
+
         self.reads.take(readers, self.context.budgets.queued);
         let over = match &self.failure {
             Some(why) => Some(ReadError::Failed(why.clone())),
@@ -126,12 +129,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(why) = over {
             self.reads.refuse(&why);
         }
+
         let has_leader = self.core.role() != RaftRole::Leader && self.core.leader().is_some();
         let looks = now.mono >= self.reads.next_look || self.reads.next_look == Micros::MAX;
         if looks && self.reads.look(now.mono, has_leader) {
             let id = self.reads.next_attempt();
             self.step(now, Input::Read { id }, Cause::Other);
         }
+
         let may_ask = self.core.leader().is_some() && self.reads.attempts.len() < MAX_ATTEMPTS;
         if may_ask && !self.reads.queued.is_empty() {
             let id = self.reads.next_attempt();

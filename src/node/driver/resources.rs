@@ -39,6 +39,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             protocol_log: _,
             stopping: _,
         } = self;
+
         let writes = log.oldest_unsynced().iter().count() + membership.founding_write.iter().count();
         let mut all = context.in_use.all();
         all.extend(core.in_use());

@@ -37,6 +37,7 @@ impl Transfer {
             tracing::info!(node = context.me.node, %why, "this leader hands over");
         }
         self.begun |= core.is_transferring();
+
         let Some(to) = successor else {
             // No leader contacts a removed node, so its callers must not wait for one.
             if self.begun && !core.is_leader() && is_removed(core, context.me.node) {
@@ -45,6 +46,7 @@ impl Transfer {
             }
             return;
         };
+
         if std::mem::take(&mut self.begun) {
             context.emit(NodeEvent::HandedOver { to });
         }

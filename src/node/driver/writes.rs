@@ -22,6 +22,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let valid = |message: &Message| message.term() >= persist.term;
             self.deferred.retain(|(_, _, message)| valid(message));
         }
+
         let suffix = match (&persist.append, &cause) {
             (AppendSource::Message { from }, Cause::Entries(batch)) => EntryBatch::clone(batch).suffix(*from),
             _ => EntryBatch::default(),
@@ -33,12 +34,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             None if suffix.is_empty() => Append::None,
             None => Append::Frames(&suffix),
         };
+
         if !matches!(append, Append::None) {
             self.log_time.note_written(now);
         }
         if hard.is_some_and(|hard| self.is_candidacy(hard)) {
             self.context.metrics.elections_started.increment(1);
         }
+
         let written = self.log.write(Write {
             id: persist.id,
             now: now.mono,
@@ -49,6 +52,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         });
         entries.clear();
         self.entries = entries;
+
         self.trace_write(first, &suffix, persist.id);
         if let Err(error) = written {
             self.fail(now, error.to_string());
@@ -107,6 +111,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 (*index, EntryKind::Configuration, payload)
             }
         };
+
         let time_us = match &persist.append {
             AppendSource::Configuration { index: 2.., .. } => self.log_time.at(now),
             _ => {
@@ -118,6 +123,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.log_time.begin_term(last, now)
             }
         };
+
         entries.push(NewEntry { kind, time_us, payload });
         Some(index)
     }
@@ -155,6 +161,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             // A job that ends within a large write completes none, but shows that the disk works.
             self.health.disk.note_answer(now.mono);
         }
+
         match handled {
             Ok(Some(id)) => {
                 // Peers remember the highest update counter of META, and refuse a node with a lower one: it is

@@ -173,6 +173,7 @@ impl<S: 'static> Intake<S> {
         let admitted = handling.may_refuse.then(|| self.admit(now, options));
         let refusal = matches!(admitted, Some(None))
             .then_some(ProposeError::Overloaded { budget: BUDGET, retry_after_ms: BACKLOG_TIME.as_millis() as u64 });
+
         let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
             proposal.proposer = handling.proposer;
@@ -181,6 +182,7 @@ impl<S: 'static> Intake<S> {
             Ok(())
         };
         let outcome = self.node.propose_payload(timer, payload, options, queue).await;
+
         if admitted.flatten().is_some() {
             lock(&self.answered).add(Instant::now(), 1);
         }
@@ -280,14 +282,17 @@ mod tests {
             let outcome = call(&intake, may_refuse, deadline).await;
             matches!(outcome, Err(ProposeError::Overloaded { budget: BUDGET, .. }))
         };
+
         let admit = || intake.admit(Instant::now(), within(DEFAULT_DEADLINE));
         let mut backlog: Vec<_> = std::iter::from_fn(admit).take(MIN_BACKLOG / 2).collect();
         assert!(!is_refused(true, DEFAULT_DEADLINE / 10).await);
         assert!(!is_refused(true, DEFAULT_DEADLINE).await);
+
         backlog.extend(std::iter::from_fn(admit));
         assert_eq!(backlog.len(), MIN_BACKLOG);
         assert!(is_refused(true, DEFAULT_DEADLINE).await);
         assert!(!is_refused(false, DEFAULT_DEADLINE).await);
+
         backlog.pop();
         assert!(!is_refused(true, DEFAULT_DEADLINE).await);
     }

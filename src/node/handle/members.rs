@@ -168,11 +168,13 @@ impl<S> RaftNode<S> {
         if query.len() > limits::MAX_COMMAND {
             return Err(ChangeError::Invalid("too many changes or too long addresses"));
         }
+
         let (reply, answer) = oneshot::channel();
         let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
         self.context().inbox.request(Request::Query(leader, query));
         let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
         let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
+
         let me = self.context().me;
         // A removed member is not sent the configuration that removes it.
         let is_member = |configuration: &Configuration| configuration.members().any(|member| member.replica == me);

@@ -62,10 +62,12 @@ impl<S: StateMachine> RaftNode<S> {
             // Boxed, since the rare way would make the future of every call large.
             idle => Box::pin(self.pooled_session(idle, &attempts)).await?,
         };
+
         let kind = S::command_kind(&command);
         let mut payload = self.encode(Some(session.at()), &command)?;
         // The command's memory is freed fastest now, by the thread that has allocated it.
         drop(command);
+
         loop {
             let error = match self.repeat_command(kind, &payload, &mut attempts).await {
                 Ok(response) => {
@@ -74,6 +76,7 @@ impl<S: StateMachine> RaftNode<S> {
                 }
                 Err(error) => error,
             };
+
             if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) = error {
                 session.discard();
                 if attempts.unknown.is_none() {
@@ -82,6 +85,7 @@ impl<S: StateMachine> RaftNode<S> {
                     continue;
                 }
             }
+
             // A refusal says nothing about an earlier attempt.
             let is_refusal = error.certainty() == Certainty::NotApplied;
             return Err(attempts.unknown.filter(|_| is_refusal).unwrap_or(error));
@@ -107,6 +111,7 @@ impl<S: StateMachine> RaftNode<S> {
             }
             self.pause_after(error, true)
         };
+
         let session = match idle {
             Some(session) => session,
             None => {
@@ -114,6 +119,7 @@ impl<S: StateMachine> RaftNode<S> {
                 tokio::time::timeout(attempts.left(), taking).await.unwrap_or(Err(refusal))?
             }
         };
+
         // A follower that has just started may not know yet which commands the cluster's version allows.
         let opened_at = session.at().session;
         if self.applied_index() < opened_at {

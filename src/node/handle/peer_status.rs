@@ -61,12 +61,14 @@ impl<S> RaftNode<S> {
             (node, self.query(node, STATUS_QUERY, timeout))
         });
         let queried: Vec<_> = queried.collect();
+
         let mut all = vec![member(self.id(), Answer::Status(mine))];
         for (node, answer) in queried {
             let heard = timeout_at(until, answer).await.ok().and_then(Result::ok);
             let silent = || Answer::Unreachable(NO_ANSWER.to_owned());
             all.push(member(node, heard.map_or_else(silent, status)));
         }
+
         all.sort_by_key(|member| member.node_id);
         // While a member is being replaced, two incarnations of one ID are members.
         all.dedup_by_key(|member| member.node_id);
@@ -144,6 +146,7 @@ mod tests {
             why: "a system entry of version 0: written by a newer release".to_owned(),
         };
         let broken = ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from_static(&[0xff]) };
+
         for (heard, expected) in [
             (Err(Unsent), "no connection"),
             (Ok(invalid), "does not support the query"),

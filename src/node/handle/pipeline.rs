@@ -176,6 +176,7 @@ impl UntypedPipeline {
         if !options.forward || self.node.is_leader() {
             return self.propose(at, kind, payload, options, None, awaits_local_apply);
         }
+
         let len = payload.as_ref().map_or(0, Bytes::len);
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + timeout.min(FOREVER);
@@ -183,6 +184,7 @@ impl UntypedPipeline {
         let permit = permits.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32);
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await.ok().and_then(Result::ok);
+
         let deadline = Some(end.saturating_duration_since(Instant::now()));
         let options = ProposeOptions { deadline, ..options };
         self.propose(at, kind, payload, options, permit, awaits_local_apply);
@@ -201,12 +203,14 @@ impl UntypedPipeline {
             Ok(payload) => (payload, None),
             Err(error) => (Bytes::new(), Some(error)),
         };
+
         let context = self.node.context();
         let timer = context.time_proposal(kind);
         let trace = timer.trace();
         let outcomes = Arc::clone(&self.outcomes);
         let metrics = Arc::clone(&context.proposal_metrics);
         let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
+
         let deadline = self.node.deadline(options);
         let reply = Reply::Pipeline(reply);
         let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
@@ -215,6 +219,7 @@ impl UntypedPipeline {
         proposal.awaits_local_apply = awaits_local_apply;
         proposal.trace = trace;
         proposal.position = (!at.unordered).then(|| StreamPosition::next_of(&self.stream));
+
         if proposal.position.as_ref().is_some_and(StreamPosition::is_overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         } else if let Some(error) = invalid {

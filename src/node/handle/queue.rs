@@ -32,6 +32,7 @@ impl<S> RaftNode<S> {
             Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
             Err(error) => Err(error),
         };
+
         let index = answer.as_ref().map_or(0, |(index, _)| *index);
         let result = answer.map(|(_, response)| response);
         self.context().proposal_metrics.finish(&timer, &result);
@@ -107,6 +108,7 @@ impl<S> RaftNode<S> {
                 Ok(())
             })
         });
+
         if let (Err(error), Some(refused)) = (&queued, proposal) {
             refused.answer(Err(error.clone()));
         }

@@ -132,6 +132,7 @@ impl<S> RaftNode<S> {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let context = self.context();
         context.read_metrics.count(options.consistency.metric(), 1);
+
         let (index, left) = match options.consistency {
             ReadConsistency::Local => (0, timeout),
             ReadConsistency::AtLeast(index) => (index, timeout),
@@ -141,6 +142,7 @@ impl<S> RaftNode<S> {
             },
             ReadConsistency::Linearizable => self.read_index(timeout).await?,
         };
+
         if context.applied_index() >= index {
             let applied = within(left, applied).await.ok_or(ReadError::Deadline)?;
             return applied.map_err(|why| ReadError::Failed(why.to_string()));
@@ -187,6 +189,7 @@ impl<S> RaftNode<S> {
         if !queued {
             return Err(ReadError::Overloaded { retry_after_ms: 10 });
         }
+
         let index = answer.await.unwrap_or(Err(ReadError::Stopped))?;
         let left = deadline.saturating_sub(clock.now());
         Ok((index, Duration::from_micros(left)))

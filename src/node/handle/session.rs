@@ -63,6 +63,7 @@ impl<S> RaftNode<S> {
     ) -> impl Future<Output = Result<LogIndex, ProposeError>> + Send + use<S> {
         let metrics = Arc::clone(&self.context().proposal_metrics);
         let timer = metrics.start_system(&entry);
+
         let (reply, answer) = oneshot::channel();
         let payload = entry.encode();
         let reply = Reply::System(reply);
@@ -71,6 +72,7 @@ impl<S> RaftNode<S> {
         proposal.forward = options.forward;
         proposal.trace = timer.trace();
         let queued = self.queue(proposal);
+
         async move {
             let result = match queued {
                 Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
@@ -177,6 +179,7 @@ impl<S> RaftNode<S> {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             if error.certainty() == Certainty::Unknown {
                 attempts.unknown = Some(error.clone());
             }
@@ -203,6 +206,7 @@ impl<S> RaftNode<S> {
             let Some(context) = follower else {
                 return attempt.await;
             };
+
             let replaced = async {
                 other_leader(&context, known).await;
                 rare_sleep(FORMER_LEADER_GRACE).await;
@@ -338,6 +342,7 @@ impl<S: StateMachine> Session<S> {
         self.next += 1;
         // Earlier commands have their outcome, or were given up.
         let at = InSession { session: self.id, seq, floor: seq };
+
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let mut attempts = Attempts::new(timeout, options.forward);
         let result = match self.node.encode(Some(at), &command) {

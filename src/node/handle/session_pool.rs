@@ -101,6 +101,7 @@ impl SessionPool {
                 session = self.next_idle() => return Ok(session),
                 Ok(room) = Arc::clone(&self.room).acquire_owned() => room,
             };
+
             let pool = Arc::clone(self);
             let opening = open();
             let begun = Instant::now();
@@ -114,6 +115,7 @@ impl SessionPool {
                 // The runtime is shutting down.
                 Err(_) => std::future::pending().await,
             };
+
             let pause = pause_after(&error).ok_or(error)?;
             if let Ok(session) = tokio::time::timeout(pause, self.next_idle()).await {
                 return Ok(session);

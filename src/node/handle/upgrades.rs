@@ -50,6 +50,7 @@ impl<S> RaftNode<S> {
         let mut asked = false;
         let mut unproven = None;
         let begun = Instant::now();
+
         loop {
             let (members, committed, stopping) = {
                 let published = self.context().published();
@@ -77,12 +78,14 @@ impl<S> RaftNode<S> {
                     (behind, absent) => behind.or(absent),
                 },
             };
+
             if stopping || Instant::now() + POLL >= end {
                 let certain = waits_for.filter(|_| !asked);
                 return Err(certain.map_or(UpgradeError::Unknown, UpgradeError::NotReady));
             }
             sleep(POLL).await;
         }
+
         if asked {
             self.await_spread(end.min(Instant::now() + SPREAD)).await;
         }

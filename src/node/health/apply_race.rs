@@ -76,6 +76,7 @@ impl ApplyRace {
             }
             return false;
         };
+
         let age = now - timed.appended_at;
         if own.applied >= timed.index {
             self.finish(false);

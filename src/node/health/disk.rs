@@ -100,14 +100,17 @@ impl Disk {
         let event = || {
             if stalls { NodeEvent::DiskStalls } else { NodeEvent::DiskAnswers }
         };
+
         let is_logged = self.log.is_due(facts.now, stalls);
         if is_logged {
             event().log(facts.context.me.node);
         }
+
         let has_changed = std::mem::replace(&mut self.stalls, stalls) != stalls;
         if has_changed {
             facts.context.emit_unlogged(event());
         }
+
         DiskCheck { change: has_changed.then_some(stalls), has_logged_stall: is_logged && stalls }
     }
 }

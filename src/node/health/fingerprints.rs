@@ -81,6 +81,7 @@ impl Fingerprints {
         let Some(own) = self.own.filter(|_| !self.running) else {
             return;
         };
+
         for (node, answer) in std::mem::take(&mut *lock(&self.answers)) {
             match answer {
                 Some(other) if other.index != own.index => {}
@@ -150,11 +151,13 @@ impl Fingerprints {
         if context.machine.digest_tag == 0 {
             return work;
         }
+
         context.advise(Check::Digests, core.digests_differ_in_upgrade().map(Finding::Digests));
         let compares = context.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
         let Some(members) = core.configuration().filter(|_| compares) else {
             return work;
         };
+
         let applied = context.applied_index();
         let version = members.versions().machine;
         // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
@@ -162,6 +165,7 @@ impl Fingerprints {
         let others = members.members().map(|member| member.replica);
         let voters = others.filter(|replica| replica.node != context.me.node && members.is_voter(*replica));
         let mut voters: Vec<_> = voters.map(|replica| replica.node).collect();
+
         if std::mem::replace(&mut self.version, version) != version {
             // `upgrade` may fill in the fields that differed.
             self.differing.clear();
@@ -171,6 +175,7 @@ impl Fingerprints {
         self.compare();
         self.differing.retain(|node, _| voters.contains(node));
         context.advise(Check::Fingerprints, self.finding());
+
         work.takes_own = rests && self.begin(now, applied);
         let current = self.index == applied || now < self.begun_at + self.took + GRACE;
         if (self.running || self.own.is_some()) && current && now >= self.next_query {
@@ -203,6 +208,7 @@ mod tests {
             }
             count
         };
+
         assert_eq!([taken(0, false), taken(0, true)], [50, 50]);
         assert_eq!([taken(500_000, false), taken(500_000, true)], [2, 10]);
     }

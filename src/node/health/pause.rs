@@ -46,11 +46,13 @@ impl Pause {
             self.blocked_for = 0;
             return None;
         }
+
         let full = core.is_out_of_room() && facts.log.ready_bytes() < ROOM_FOR_RENEWALS;
         let refuses = full || facts.has_failed || facts.context.store_is_failing();
         let waits = commit < core.last().index;
         let blocked = !advanced && (refuses || waits);
         self.blocked_for = if blocked { self.blocked_for + elapsed } else { 0 };
+
         if is_paused {
             (!blocked && !refuses).then_some(PauseChange::End)
         } else {

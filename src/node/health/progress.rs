@@ -107,6 +107,7 @@ impl Progress {
         let last = core.last().index;
         let limit = MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit());
         let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;
+
         let before = std::mem::take(&mut self.followers);
         let mut stalls = Vec::new();
         for (follower, peer) in followers(core) {
@@ -118,6 +119,7 @@ impl Progress {
             let stalled_for = if advances || match_index >= last && answers { 0 } else { known.stalled_for + elapsed };
             let seen = Follower { match_index, stalled_for };
             self.followers.insert(follower, seen);
+
             if answers && recipients.contains(&follower) {
                 continue;
             }
@@ -182,6 +184,7 @@ impl Progress {
         }
         self.note_commit(core.commit());
         self.lag.observe(elapsed, self.known_commit, applied);
+
         let status = self.leader_status.take_response();
         let other = if core.is_leader() {
             core.applied_by_followers(facts.now)
@@ -191,6 +194,7 @@ impl Progress {
         if let Some(applied) = other {
             self.lag.compare_with(applied);
         }
+
         let asks = !core.is_leader() && self.lag.own() >= lag_limit(core) / 2;
         let leader = core.leader().filter(|_| asks)?;
         Some((leader, self.leader_status.due(facts.now, STATUS_QUERY)?))
@@ -229,6 +233,7 @@ impl Progress {
             ));
         }
         context.published().stalls = stalls;
+
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
         if context.stale.send_if_modified(differs) {
             match stale {

@@ -176,10 +176,12 @@ impl Speed {
             .race
             .as_mut()
             .map_or(Some(false), |race| race.take_sample(core.applied(), core.applied_by_other_voters()));
+
         self.wakes_late.push(wakes_late);
         if let Some(holds) = applies_late {
             self.applies_late.push(holds);
         }
+
         if self.race.is_some() {
             if let Some(delays) = (wakes_late && self.is_busy).then_some(true).or(applies_late) {
                 self.delays_commands.push(delays);
@@ -206,6 +208,7 @@ fn report(core: &RaftCore, cause: Option<SlowCause>) -> Option<String> {
          `node.hand_over_when_slow` (`NodeBuilder::hand_over_when_slow`)"
     };
     let text = cause.map(|cause| format!("this node is slow: {cause}{leadership}"));
+
     match &text {
         Some(text) => tracing::warn!(node, "{text}"),
         None => tracing::info!(node, "this node no longer shows signs of being slow"),

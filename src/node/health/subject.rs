@@ -123,6 +123,7 @@ impl<L: Clone> Subject<L> {
         } else {
             return None;
         }
+
         self.logged_at = now;
         let changes = std::mem::take(&mut self.changes);
         let (look, line) = self.newest.clone()?;

@@ -218,10 +218,12 @@ impl NodeMetrics {
         let in_force = published.configuration.as_ref();
         let members = in_force.map_or(0, |configuration| configuration.members().count());
         let versions = in_force.map(|configuration| configuration.versions());
+
         self.feature_level.set(versions.map_or(0, |versions| versions.level));
         self.is_leader.set(f64::from(u8::from(leads)));
         self.leader.set(published.leader.unwrap_or_default() as f64);
         self.slow.set(f64::from(published.slow.is_some()));
+
         self.term.set(published.term as f64);
         self.commit_index.set(commit as f64);
         self.applied_index.set(applied as f64);
@@ -233,9 +235,11 @@ impl NodeMetrics {
         self.snapshot_index.set(snapshot as f64);
         self.configuration_index.set(published.configured as f64);
         self.members.set(members as f64);
+
         self.proposals_queue_limit.set(budgets.queued as f64);
         let bytes = budgets.uncommitted_bytes;
         self.uncommitted_limit.set(bytes as f64);
+
         self.snapshots_taken.show(published.snapshots.taken);
         self.snapshots_installed.show(published.snapshots.installed);
         self.snapshot_chunks.show(published.snapshots.chunks_sent);

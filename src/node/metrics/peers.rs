@@ -53,6 +53,7 @@ impl PeerMetrics {
                 gauge.set(if leads { value } else { 0.0 });
             }
         }
+
         self.peers.retain(|peer, gauges| {
             let stays = members.iter().any(|(member, _)| member == peer);
             if !stays {

@@ -170,6 +170,7 @@ mod tests {
         let hint = LeaderHint::default();
         let invalid = CommandError { field: String::new(), why: String::new() };
         let full = ProposeError::Overloaded { budget: "", retry_after_ms: 0 };
+
         for (result, name) in [
             (Ok(ResponseKind::Applied), "applied"),
             (Ok(ResponseKind::Unchanged), "unchanged"),
@@ -195,6 +196,7 @@ mod tests {
             include_str!("../../../tests/router/level2.ndjson"),
             include_str!("../../../tests/router/level3.ndjson"),
         );
+
         let mut seen = std::collections::BTreeSet::new();
         for line in lines.lines() {
             let line = crate::router::json::parse_line(line).expect("a command");
@@ -208,6 +210,7 @@ mod tests {
             assert_eq!(RouterStateMachine::COMMANDS[nth], name);
             seen.insert(nth);
         }
+
         assert_eq!(seen.len(), RouterStateMachine::COMMANDS.len());
         assert_eq!(RouterStateMachine::command_kind(&RouterCommand::Noop), 0);
     }

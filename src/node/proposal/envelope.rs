@@ -120,6 +120,7 @@ pub(crate) fn encode_again<S: StateMachine>(
     if S::ALWAYS_DECODES {
         return build(session, may_be_large, |payload| S::encode(command, payload));
     }
+
     build(session, may_be_large, |payload| {
         let head = payload.len();
         guarded("encode", || S::encode(command, payload)).map_err(refusal)??;
@@ -132,6 +133,7 @@ pub(crate) fn encode_again<S: StateMachine>(
                 });
             }
         };
+
         if decoded_from == Some(encoded) {
             return Ok(());
         }
@@ -169,6 +171,7 @@ fn build(
     seal(session, &mut payload);
     let head = payload.len();
     write(&mut payload)?;
+
     let (len, limit) = measure(payload.len() - head, may_be_large);
     if len > limit {
         // The router refuses the setting, but its own check of the size comes first.
@@ -176,6 +179,7 @@ fn build(
         let why = format!("{len} bytes encoded; at most {limit}{cure}");
         return Err(CommandError { field: "command".to_owned(), why });
     }
+
     let Some(exact) = copy_if_short(&payload) else {
         return Ok(Bytes::from(payload));
     };

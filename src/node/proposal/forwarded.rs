@@ -98,6 +98,7 @@ impl ForwardedProposals {
     fn change<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let inner = &mut *lock(&self.inner);
         let result = change(inner);
+
         inner.answer_applied();
         if inner.waiting.is_empty() {
             inner.next_deadline = Micros::MAX;
@@ -108,10 +109,12 @@ impl ForwardedProposals {
                 proposal.answer(Err(NO_RESPONSE));
             }
         }
+
         let oldest = inner.sent.keys().next().copied().unwrap_or(LogIndex::MAX);
         let unclaimed = inner.outcomes.partition_point(|(at, _)| *at <= oldest);
         let surplus = inner.outcomes.len().saturating_sub(KEPT);
         inner.outcomes.drain(..unclaimed.max(surplus));
+
         let any = !inner.sent.is_empty() || !inner.waiting.is_empty();
         self.any.store(any && !inner.stopped, Ordering::Relaxed);
         result
@@ -157,6 +160,7 @@ impl ForwardedProposals {
         if !self.any() {
             return Micros::MAX;
         }
+
         self.change(|inner| {
             if now >= inner.next_deadline {
                 inner.next_deadline = Micros::MAX;
@@ -185,6 +189,7 @@ impl Inner {
         }
         self.sent_count -= 1;
         self.sent_bytes -= ticket.bytes;
+
         let ForwardOutcome::Applied { index, term, response } = answer.outcome else {
             proposal.answer(Err(answer.outcome.into()));
             return None;
@@ -195,6 +200,7 @@ impl Inner {
         if let Some(position) = proposal.position.take() {
             position.settle(true);
         }
+
         if proposal.kind != EntryKind::Command {
             proposal.answer(Ok(None));
         } else if !proposal.awaits_local_apply
@@ -295,6 +301,7 @@ mod tests {
         let all = forwarded();
         let outcome = |index: u64| (LogId::new(1, index), Ok(Some(AnyResponse::new(index * 10))));
         let tickets = [(); 5].map(|()| all.ticket());
+
         all.applied(2, [1, 2].map(outcome));
         assert_eq!(name(&all, tickets[0], 2, &[]).try_recv(), Ok(Ok(20)));
         let mut late = name(&all, tickets[1], 6, &[60]);
@@ -302,10 +309,12 @@ mod tests {
         let mut in_snapshot = name(&all, tickets[3], 3, &[]);
         let mut sent_along = name(&all, tickets[4], 4, &[40]);
         assert!(sent_along.try_recv().is_err(), "it is not applied here");
+
         all.applied(5, [outcome(5)]);
         assert_eq!(in_snapshot.try_recv(), Ok(Err(NO_RESPONSE)));
         assert_eq!(sent_along.try_recv(), Ok(Ok(40)));
         assert_eq!(later.try_recv(), Ok(Ok(50)));
+
         assert_eq!([all.expire(99), all.expire(100)], [100, Micros::MAX]);
         assert_eq!(late.try_recv(), Ok(Err(NO_RESPONSE)));
         assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
@@ -359,13 +368,16 @@ mod tests {
             let outcomes = &lock(&all.inner).outcomes;
             (outcomes.front().map(|(index, _)| *index), outcomes.len())
         };
+
         let older = all.ticket();
         apply(1, 3);
         let newer = all.ticket();
         apply(4, 5);
         assert_eq!(kept(), (Some(1), 5));
+
         name(&all, older, 1, &[]);
         assert_eq!(kept(), (Some(4), 2));
+
         apply(6, 4 + KEPT as u64);
         assert_eq!(kept(), (Some(5), KEPT));
         assert!(newer.after == 3 && all.any());

@@ -61,6 +61,7 @@ impl Step {
             Change::Update(info) => (7, 0, Some(info)),
             Change::Skip(index) => (8, *index, None),
         };
+
         let member = member.map_or_else(Self::default, |member| Self {
             node: member.replica.node,
             incarnation: member.replica.incarnation.0.to_vec(),
@@ -87,6 +88,7 @@ impl Step {
                 priority: self.priority,
             })
         };
+
         Some(match kind {
             1 => Change::AddLearner(member()?),
             2 => Change::AddVoter(member()?),
@@ -131,6 +133,7 @@ pub(crate) fn outcome(result: Result<LogIndex, ChangeError>) -> ForwardOutcome {
         Err(ChangeError::Changed { now }) => ("expected", now.to_string()),
         Err(ChangeError::Invalid(why)) => ("changes", why.to_owned()),
     };
+
     let field = field.to_owned();
     ForwardOutcome::Invalid { field, why }
 }
@@ -190,11 +193,13 @@ mod tests {
             Change::Update(new()),
             Change::Skip(99),
         ];
+
         for expected in [None, Some(0), Some(5)] {
             let query = encode(expected, &changes);
             assert_eq!(decode(&query), Some((expected, changes.clone())));
             assert_eq!(decode(&query[..query.len() - 1]), None);
         }
+
         let query = encode(Some(7), &[Change::Remove(3)]);
         assert_eq!(*query, [0, 4, 8, 7, 18, 4, 8, 5, 16, 3]);
         assert_eq!(decode(&[0, 4, 18, 2, 8, 9]), None, "a newer kind");

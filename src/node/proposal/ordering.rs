@@ -131,6 +131,7 @@ impl StreamPosition {
             // Threads that submit at the same time may reach the driver in another order.
             self.position.checked_sub(route.first.load(Ordering::Relaxed))
         };
+
         let Some(sequence_number) = sequence_number else {
             self.settle(false);
             return None;

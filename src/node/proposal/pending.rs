@@ -147,6 +147,7 @@ impl PendingProposal {
         if let Some(position) = &self.position {
             position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
         }
+
         let id = self.id;
         let response = |outcome: Outcome| outcome.and_then(|response| response.ok_or_else(|| unknown(id)));
         match self.reply {
@@ -271,6 +272,7 @@ impl PendingProposals {
         if now < self.next_deadline() {
             return;
         }
+
         let mut expired = Vec::new();
         {
             let mut proposals = self.lock();
@@ -288,6 +290,7 @@ impl PendingProposals {
             }
             self.next_deadline.store(next, Ordering::Relaxed);
         }
+
         expired.into_iter().for_each(PendingProposal::abandon);
     }
 }

@@ -123,6 +123,7 @@ mod tests {
             let why = SystemEntry::decode(bad).expect_err("unknown");
             assert!(why.to_string().contains("newer release"), "{why}");
         }
+
         for short in [&[][..], &[1]] {
             let why = SystemEntry::decode(short).expect_err("nothing in it");
             assert!(why.to_string().contains("cut short"), "{why}");

@@ -162,9 +162,11 @@ impl SavedState<()> {
         pace: &mut Pace,
     ) -> Result<ReplicaId, RecoverError> {
         new.check(self.cluster, into)?;
+
         let stored = state.stored_version().map_err(|why| RecoverError::State(why.to_string()))?;
         let mut versions = Versions::unpack(self.feature_level);
         versions.machine = stored.unwrap_or(versions.machine);
+
         let origin = Origin {
             state,
             term: self.last.term,
@@ -213,11 +215,13 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
             "other nodes cannot dial {address}: set `Cluster::listen` or `Cluster::advertise`"
         )));
     }
+
     let new = NewCluster {
         peer_address: Some(address),
         client_endpoint: Some(cluster.client_endpoint.clone()),
         ..NewCluster::new(cluster.credentials.cluster(), cluster.credentials.node())
     };
+
     let oldest = Versions { level: FEATURES.0, machine: *S::VERSIONS.start() };
     let saved = SavedState {
         machine,
@@ -266,8 +270,10 @@ impl Origin<'_> {
         let last = self.last;
         let hard_state = HardState { term: self.term.max(last.term), voted_for: ReplicaId::default() };
         log.begin(me, hard_state)?;
+
         let text = "This cluster was made from saved state, so members of an earlier one do not stop it.";
         mark(&**log.log.files(), RECOVERED, text).map_err(RecoverError::io("marking the directory"))?;
+
         let configuration = self.configuration_of(me, new)?;
         let frozen = FrozenReplica { machine: self.state.machine.freeze(), sessions: self.state.sessions.clone() };
         let head = SnapshotHead {
@@ -279,6 +285,7 @@ impl Origin<'_> {
             session_bytes: self.state.sessions.encoded_len(),
             configuration: (last.index, configuration.encode()),
         };
+
         // The snapshot is durable under its name before the log starts after it.
         let folder = log.folder();
         let written = folder
@@ -288,6 +295,7 @@ impl Origin<'_> {
             .and_then(|()| folder.sync_names());
         written.map_err(RecoverError::io("writing the snapshot"))?;
         drop(folder);
+
         log.install(last)?;
         Ok(me)
     }
@@ -374,6 +382,7 @@ impl NewLog {
             if self.log.has_shortage() {
                 return Err(failed("descriptors or memory ran out".to_owned()));
             }
+
             let event = self.events.recv().map_err(|_| failed("its threads have ended".to_owned()))?;
             let id = self.log.handle(event).map_err(|error| failed(error.to_string()))?;
             self.durable = self.durable.max(id.unwrap_or(0));

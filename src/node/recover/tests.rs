@@ -105,6 +105,7 @@ async fn a_recovery_keeps_the_state_and_leaves_the_old_directory_unchanged() {
         let (old, new) = (place.path("old"), place.path("new"));
         let digest = place.filled("old", services).await;
         let before = bytes(&old);
+
         let found = survivor(&old).expect("whole");
         let plan = found.plan().clone();
         assert_eq!(plan.digest, digest, "of {services}");
@@ -161,6 +162,7 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
 
     assert!(refusal(&place.path("nothing")).contains("nothing"));
     assert!(!place.path("nothing").exists());
+
     let credentials = certificates().credentials(1).expect("credentials");
     let waits = Cluster::joining(place.path("blank"), credentials, ([127, 0, 0, 1], 0).into(), []);
     builder().start(RouterStateMachine::new(), waits).await.expect("starts").shutdown().await;
@@ -180,6 +182,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
         assert!(bytes(&old) == before, "{into}");
         said
     };
+
     let same = NewCluster::new(place.certs.ca.cluster(), 1);
     let said = check("new", &same);
     assert!(matches!(said, RecoverError::SameCluster(_)), "{said}");
@@ -187,6 +190,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
     assert!(matches!(check("new", &nobody), RecoverError::Nobody));
     let within = check("old/new", &cluster);
     assert!(matches!(within, RecoverError::Within(_)) && within.to_string().contains("into a subdirectory"));
+
     fs::create_dir(place.path("there")).expect("a folder");
     assert!(matches!(check("there", &cluster), RecoverError::Exists(_)));
     // As a crash leaves it.
@@ -195,6 +199,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
         assert!(matches!(check(name, &cluster), RecoverError::Exists(_)));
     }
     assert!(matches!(check("no/new", &cluster), RecoverError::Io { .. }));
+
     let long = NewCluster { peer_address: Some("a".repeat(1000)), ..cluster };
     assert!(matches!(check("other", &long), RecoverError::Member(_)));
     assert!(!place.path("other").exists() && !place.path("other.partial").exists());
@@ -208,6 +213,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
     let medium = MappedDir::open(dir, sink, &options).expect("a directory");
     let identity = LogIdentity { cluster: ClusterId([1; 16]), node: 7 };
     let mut log = LogStorage::open(medium, identity, options).expect("opens");
+
     let founder = log.incarnation();
     log.write(Write {
         id: 1,
@@ -224,6 +230,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
         log.handle(event).expect("no failure") == Some(1)
     };
     while !durable(&mut log) {}
+
     if let Some(last) = snapshot {
         let head = SnapshotHead {
             cluster: identity.cluster,
@@ -238,6 +245,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
         folder.write(&head, blank, &mut |_| Ok(())).expect("written");
         folder.name_written(last).expect("named");
     }
+
     log.close().expect("closes");
 }
 
@@ -297,6 +305,7 @@ fn a_newer_snapshot_counts_more_than_the_log() {
     let dir = tempfile::tempdir().expect("a folder");
     let none = || entry(EntryKind::Noop, Vec::new());
     let entries = [entry(EntryKind::Configuration, members(&[])), none(), none()];
+
     for (nth, last, superseded) in [
         // Within the log; behind its end; and where the log holds an entry of another term.
         (0, LogId::new(1, 2), None),
@@ -322,6 +331,7 @@ fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
     for round in 0..10 {
         let into = place.path(&format!("new-{round}"));
         let at_once = Barrier::new(3);
+
         let tries: Vec<_> = std::thread::scope(|scope| {
             let found = || {
                 let saved = SavedState {
@@ -337,10 +347,12 @@ fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
             let tries: Vec<_> = (0..3).map(|_| scope.spawn(found)).collect();
             tries.into_iter().map(|each| each.join().expect("no panic")).collect()
         });
+
         let (made, refused): (Vec<_>, Vec<_>) = tries.into_iter().partition(Result::is_ok);
         assert_eq!(made.len(), 1, "{refused:?}");
         let in_the_way = |one| matches!(one, &Err(RecoverError::Exists(_)));
         assert!(refused.iter().all(in_the_way), "{refused:?}");
+
         let whole = Survivor::read(&into, RouterStateMachine::new()).expect("whole");
         assert_eq!(Some(whole.plan().replica), made[0].as_ref().ok().copied());
     }

@@ -41,6 +41,7 @@ impl Snapshots {
         if facts.has_failed || core.is_installing() {
             return None;
         }
+
         let store = self.backing.store();
         let export = store.and_then(Store::exported_after);
         let situation = Situation {
@@ -55,12 +56,14 @@ impl Snapshots {
         };
         let within = |last, bytes| log.start_within(last, bytes);
         let (wanted, bound) = self.retention.start(&situation, within);
+
         let start = core.log_start().index;
         // Each step updates META.
         let are_few = wanted < start + self.options.keep_tail_entries / 8 && situation.upgrade <= start;
         if wanted <= start || (are_few && log.stored_bytes(start, wanted) <= STEP_BYTES) {
             return None;
         }
+
         let start = LogId::new(core.term_at(wanted)?, wanted);
         tracing::debug!(node = self.node, %start, ?bound, "the log is compacted");
         Some(start)
@@ -79,6 +82,7 @@ fn absent_members(facts: &Facts<'_, impl Medium>, store: &Store) -> Option<Absen
     if is_nearly_full(facts.log) {
         return None;
     }
+
     let needs = peers(core).filter_map(|(node, peer)| {
         if core.is_leader() {
             (!core.needs_snapshot(node)).then_some(peer.match_index)
@@ -87,6 +91,7 @@ fn absent_members(facts: &Facts<'_, impl Medium>, store: &Store) -> Option<Absen
             (!peer.connected).then_some(0)
         }
     });
+
     let room = facts.log.usable_room().filter(|room| room.size > 0);
     Some(Absent {
         needed: needs.min()?,

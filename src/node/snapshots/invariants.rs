@@ -34,6 +34,7 @@ impl SnapshotObserver {
             exported: store.and_then(Store::exported_after),
         };
         let before = std::mem::replace(self, current);
+
         let covers = self.newest >= before.newest.max(self.start);
         // A transfer may continue with an older file, and an export may be older than the store.
         let offers = self.offered.iter().all(|offer| {
@@ -41,6 +42,7 @@ impl SnapshotObserver {
             let recent = last.index >= before.newest || before.offered.contains(offer);
             snapshots.sending.is_sent(last) && (recent || store.is_some())
         });
+
         let begins = before.exported.is_none() && self.exported.is_some();
         let wanted = peers(core).any(|(node, _)| core.needs_snapshot(node));
         let receives = live_peers(core, now).any(|(node, peer)| {
@@ -50,6 +52,7 @@ impl SnapshotObserver {
         let usable = |after| after >= before.start && applied <= after + kept;
         let cut_off = receives && self.exported.is_none() && before.exported.is_some_and(usable);
         let installs = snapshots.receiving.whole.is_some();
+
         [
             ("its newest snapshot", covers),
             ("the snapshots that it offers", offers),

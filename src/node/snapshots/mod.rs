@@ -125,6 +125,7 @@ impl Snapshots {
             counters: SnapshotCounters::default(),
             transfers: TransferMetrics::new(context.labels()),
         };
+
         unused.for_each(|last| snapshots.drop_unless_needed(last));
         snapshots
     }
@@ -298,6 +299,7 @@ impl Snapshots {
         if facts.has_failed || facts.is_stopping || facts.core.is_installing() {
             return;
         }
+
         match std::mem::replace(&mut self.taking, Taking::Cutting) {
             Taking::Not(not_before) if facts.now >= not_before && self.is_due(facts) => {
                 let job = self.backing.job_to_take(facts.context);
@@ -321,6 +323,7 @@ impl Snapshots {
             // A received snapshot was installed, and the log starts after this state.
             return Taking::Not(now);
         };
+
         let head = SnapshotHead {
             cluster: context.cluster,
             genesis: core.genesis(),
@@ -330,6 +333,7 @@ impl Snapshots {
             session_bytes: frozen.sessions.encoded_len(),
             configuration: (*index, configuration.encode()),
         };
+
         self.cut_at = at.index;
         self.queue(SnapshotJob::Write(Box::new((frozen, head))));
         Taking::Writing(at, now)
@@ -347,17 +351,20 @@ impl Snapshots {
                     context.metrics.snapshots_took.record(took as f64 / 1e6);
                 }
                 self.taking = Taking::Not(now);
+
                 let before = self.backing.newest_file();
                 if before.is_some_and(|newer| newer.last.index > stored.last.index) {
                     // A newer one was received and installed meanwhile.
                     return self.drop_unless_needed(stored.last);
                 }
+
                 context.emit(NodeEvent::SnapshotTaken { last: stored.last });
                 self.wanted = false;
                 self.counters.taken += 1;
                 if let Backing::Files(files) = &mut self.backing {
                     files.newest = Some(stored);
                 }
+
                 let mark = SnapshotInput::Stored(Some(stored.mark()));
                 self.actions.push(Action::Step(mark));
                 self.actions.extend(before.map(|before| Action::Release(before.last)));
@@ -372,6 +379,7 @@ impl Snapshots {
                     ),
                     None => (error.to_string(), RETRY),
                 };
+
                 context.show_failure(Retried::Snapshot, &why);
                 context.emit(NodeEvent::SnapshotFailed { why });
                 self.taking = Taking::Not(now + pause);

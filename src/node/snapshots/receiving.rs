@@ -110,6 +110,7 @@ impl Snapshots {
         if let Err(why) = supported {
             context.show_failure(Retried::Restore, &why.to_string());
         }
+
         match Configuration::decode(payload) {
             Ok(read) if head.cluster == context.cluster && supported.is_ok() => {
                 self.transfers.ended(Transfer::Received);
@@ -123,6 +124,7 @@ impl Snapshots {
             }
             _ => self.refuse_transfer(from, stored.sum.id()),
         }
+
         self.actions.push(Action::ForgetUnwanted);
         self.actions.push(Action::Release(stored.last));
     }

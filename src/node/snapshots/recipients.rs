@@ -58,12 +58,14 @@ impl Recipients {
             if !peer.connected || !core.needs_snapshot(node) {
                 continue;
             }
+
             let mut recipient =
                 before.remove(&node).unwrap_or_else(|| Recipient { advanced_at: now, ..Recipient::default() });
             if !recipient.is_ready(now) {
                 recipient.received = 0;
                 recipient.advanced_at = now;
             }
+
             if let Some(answer) = recipient.query.take_response() {
                 let why = String::from_utf8_lossy(&answer).into_owned();
                 if recipient.refusal.is_none() && !why.is_empty() {
@@ -72,6 +74,7 @@ impl Recipients {
                 recipient.refusal = (!why.is_empty()).then_some((why, now));
             }
             recipient.refusal.take_if(|(_, at)| now > *at + ANSWER_LIFETIME);
+
             if recipient.refusal.is_some() || now >= recipient.advanced_at + QUERY_DELAY {
                 let query = recipient.query.due(now, EXPORT_QUERY);
                 queries.extend(query.map(|query| (node, query)));
@@ -129,6 +132,7 @@ impl Recipients {
         if self.0.values().any(advances) {
             return;
         }
+
         for (&follower, recipient) in &mut self.0 {
             if recipient.is_ready(now) {
                 let again_in_s = recipient.standstills.fail(now, None) / 1_000_000;

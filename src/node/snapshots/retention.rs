@@ -137,6 +137,7 @@ impl Retention {
             Some(bytes) => of_log(bytes),
             None => of_log(situation.export_bytes).min(absent.quick_replay),
         };
+
         let limits = [
             limits.bytes.map(|bytes| (within(situation.snapshot, bytes), Bound::TailBytes)),
             limits.entries.map(|entries| (situation.snapshot.saturating_sub(entries), Bound::PeerEntries)),

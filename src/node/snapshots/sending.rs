@@ -61,6 +61,7 @@ impl Snapshots {
             let Some((offset, len)) = window.take() else {
                 continue;
             };
+
             if window.is_open() {
                 sending.waiting.push_back(to);
             }
@@ -84,12 +85,14 @@ impl Snapshots {
         let Some(stored) = known.find(|stored| stored.mark() == mark) else {
             return;
         };
+
         let chunk = self.options.chunk_bytes;
         let window = ChunkWindow::new(now, stored.sum.len, chunk);
         if let Some((before, _)) = self.sending.to.insert(to, (stored, window)) {
             // This offer replaces that of an older one.
             self.release_sent(before);
         }
+
         let offer = SnapshotOffer {
             term: core.term(),
             id: mark.id,
@@ -127,6 +130,7 @@ impl Snapshots {
         if core.snapshot_for(to).is_none_or(|mark| mark.id != id) {
             return;
         }
+
         match bytes {
             Ok(bytes) => {
                 let chunk = Message::SnapshotChunk(SnapshotChunk {

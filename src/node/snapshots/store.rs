@@ -115,11 +115,13 @@ impl Store {
         let queries = self.recipients.update(core, now).into_iter();
         actions.extend(queries.map(|(node, query)| Action::Query(node, query)));
         facts.context.footprint.set_exporting(self.exporting.is_some());
+
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {
             self.failures = CopyAttempts::default();
             facts.context.clear_failure(Retried::Export);
         }
+
         if self.exporting.is_none() {
             return self.begin_export_if_due(facts, actions);
         }
@@ -135,6 +137,7 @@ impl Store {
             && self.failures.is_due(now, free)
             && applied >= facts.core.log_start().index
             && facts.skips.are_listed_at(facts.core, applied);
+
         if is_due {
             self.exporting = Some(Exporting {
                 after: applied,
@@ -170,6 +173,7 @@ impl Store {
         let Some(export) = &exporting.ready else {
             return;
         };
+
         let size = export.snapshot.sum.len;
         if let Some((room, before)) = log.usable_room().zip(exporting.free_before) {
             // Beside any file, an export costs what the log and the store grow by while it is held.
@@ -179,6 +183,7 @@ impl Store {
                 return self.postpone_export(facts, &why.to_string(), actions);
             }
         }
+
         let applied = facts.context.applied_index();
         let are_many = applied - exporting.after > options.keep_for_peers_entries;
         let outgrown = are_many && exporting.bytes_since > size
@@ -186,6 +191,7 @@ impl Store {
         let start = core.log_start().index;
         let all_served = core.is_leader() && peers(core).all(|(_, peer)| peer.match_index >= start);
         let unneeded = !needed && all_served || now > exporting.needed + LINGER;
+
         let recipients = &mut self.recipients;
         recipients.postpone_if_still(core, now, size, options.chunk_bytes, &facts.context.links);
         let all_wait = !recipients.is_empty() && !recipients.any_ready(now);

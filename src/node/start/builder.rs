@@ -336,6 +336,7 @@ impl NodeBuilder {
             observer.set_compression(compression);
             Ok(Attached { network, listening, transport: Some(observer), hub: None })
         };
+
         let dir = cluster.data_dir.clone();
         let direct = self.direct_writes;
         let node = self.config.node_id;
@@ -349,6 +350,7 @@ impl NodeBuilder {
             warn_of_foreign_files(node, &dir, has_store);
             Ok(medium.with_direct_writes(direct))
         };
+
         self.start_on(replica, cluster, open, attach).await
     }
 
@@ -369,6 +371,7 @@ impl NodeBuilder {
             self.budgets = self.budgets.for_large_commands()?;
         }
         cluster.validate(self.config.node_id)?;
+
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
             let _cluster = crate::labels::cluster_span(cluster.credentials.cluster()).entered();
@@ -378,6 +381,7 @@ impl NodeBuilder {
                 Err(StartError::Storage(why))
             }));
         };
+
         let name = "raft-start".to_owned();
         std::thread::Builder::new().name(name).spawn(start).map_err(StartError::Thread)?;
         result.await.unwrap_or_else(|_| Err(StartError::Storage("opening the node ended without a result".to_owned())))
@@ -445,6 +449,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
     let options = LogOptions { election_timeout_min_ms: config.election_timeout_min_ms as u32, ..builder.log.clone() };
     let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: config.node_id };
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
+
     let support = Support {
         newest: replica.state().machine.info().offered(builder.large_commands),
         holds: builder.hold_upgrades,
@@ -452,6 +457,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
     let restored = restore_replica(&log, replica.state(), identity, support.pack());
     let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     log_opened(config.node_id, &log, &restored);
+
     let me = ReplicaId::new(config.node_id, log.incarnation());
     advertise_listed(&mut cluster, me, stored_members(&restored));
     let transport = TransportOptions {
@@ -467,22 +473,26 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
         mtu: None,
         strict_expiry: cluster.strict_expiry,
     };
+
     let sink = {
         let inbox = Arc::clone(&inbox);
         Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
     };
     let network = attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
+
     let files = &**log.files();
     let transport = network.transport.as_ref();
     if let Some(transport) = transport {
         let inbox = Arc::clone(&inbox);
         transport.on_failure(move |why| inbox.request(Request::Fail(why)));
     }
+
     check_start(&cluster, me, &restored.recovered, files, transport)?;
     mark_state_in_memory(files, !replica.state().machine.info().on_disk);
     if let Some(term) = builder.start_above_term {
         raise_term(&cluster, me, &mut restored.recovered, term);
     }
+
     launch(builder, &cluster, restored, replica, log, network, inbox)
 }
 
@@ -523,12 +533,14 @@ fn launch<M: Medium, N: RaftNetwork>(
     if facts.peer_address.is_empty() {
         facts.peer_address = listening.to_string();
     }
+
     let me = ReplicaId::new(builder.config.node_id, log.incarnation());
     let clock = Clock::start();
     let applied = restored.applied;
     let cluster_id = cluster.credentials.cluster();
     let (view, new_applier) = replica.into_view(applied);
     let mut context = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);
+
     let addresses = Addresses::new(cluster, me, &facts.peer_address);
     for mistake in addresses.mistakes(stored_members(&restored)) {
         tracing::warn!(node = me.node, "{mistake}");
@@ -548,6 +560,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     {
         context.advanced_at_start = builder.advanced_us;
     }
+
     // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
     // a member that has lost its volume.
     let is_intact = log.repairing().is_none();
@@ -555,12 +568,14 @@ fn launch<M: Medium, N: RaftNetwork>(
     context.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !context.began_empty);
     context.may_found.send_replace(context.began_empty && !cluster.joins);
     let context = Arc::new(context);
+
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&context), new_applier, queue).map_err(StartError::Thread)?;
     let folder = SnapshotFolder::new(log.files());
     let snapshot_bytes = restored.stored.map_or(0, |stored| stored.sum.len);
     let (snapshot_jobs, snapshotters) =
         start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &context).map_err(StartError::Thread)?;
+
     let runtime = network.runtime().filter(|_| !builder.separate_driver);
     let settings = Settings { lease_drift_ppm: builder.lease_drift_ppm, ..settings(&builder.config, me) };
     let listed = cluster.listed();
@@ -568,6 +583,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     let mut core = restored.core(me, settings, founding, clock.now());
     core.set_hand_over_when_slow(builder.hand_over_when_slow);
     let replayed = replay_end(&core);
+
     let to_applier = jobs.clone();
     let parts = Parts {
         core,
@@ -587,6 +603,7 @@ fn launch<M: Medium, N: RaftNetwork>(
         },
         auto_join: builder.auto_join,
     };
+
     let driver = move || Driver::new(parts);
     let started = event_loop::start(driver, Arc::clone(&context), jobs.clone(), snapshotters, runtime);
     started.map_err(StartError::Thread)?;
@@ -696,6 +713,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
         let mut valid = RaftNode::builder(RaftConfig::default());
+
         let mut wrong = [valid.clone(), valid.clone(), valid.clone(), valid.clone()];
         wrong[0].config.heartbeat_interval_ms = 0;
         wrong[1].snapshots.chunk_bytes = 0;
@@ -706,11 +724,13 @@ mod tests {
             let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
             assert!(matches!(refused.await, Err(StartError::Config(_))));
         }
+
         for (listen, advertised) in [("127.0.0.1:0", ""), ("0.0.0.0:7", ""), ("127.0.0.1:7", "127.0.0.1:7")] {
             let cluster = cluster.clone().listen(listen.parse().expect("an address"));
             assert_eq!(cluster.advertised(), advertised);
             assert_eq!(cluster.advertise("a:1").advertised(), "a:1");
         }
+
         valid = valid.log(LogOptions { segment_bytes: 9 << 20, allow_unsupported_fs: true, ..LogOptions::default() });
         let builder = valid.digest_every(0).lease_reads(1000);
         let node = builder.start(DefaultStateMachine::new(), cluster).await.expect("starts");
@@ -721,8 +741,10 @@ mod tests {
         };
         let leased = tokio::time::timeout(Duration::from_secs(30), leased).await;
         leased.expect("it leads, with a lease");
+
         assert_eq!(node.context().digests.every, 1);
         assert!(!node.status().certificates.is_empty());
+
         node.shutdown().await;
         let segment = dir.path().join("seg-0000000000000001.wal").metadata();
         assert_eq!(segment.expect("a segment").len(), 9 << 20);

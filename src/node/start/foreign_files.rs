@@ -73,10 +73,13 @@ mod tests {
             write(name);
         }
         std::os::unix::fs::symlink("store", dir.join("backups")).expect("linked");
+
         assert_eq!(foreign_file(dir, true), None);
         assert_eq!(foreign_file(dir, false).as_deref(), Some("store"));
+
         write("entries/1");
         assert_eq!(foreign_file(dir, true).as_deref(), Some("entries"));
+
         write(META_FILE);
         assert_eq!(foreign_file(dir, true), None);
     }

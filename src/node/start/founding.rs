@@ -49,6 +49,7 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
     if is_seeded && !cluster.joins && cluster.members.iter().any(|member| member.node < me.node) {
         return;
     }
+
     if recovered.hard_state.term < seen {
         recovered.hard_state = HardState { term: seen, voted_for: ReplicaId::default() };
     }
@@ -118,11 +119,13 @@ fn check_founder(
     if !founds && genesis != me.incarnation {
         return Ok(());
     }
+
     let unreadable = |error| StartError::Storage(format!("cannot list {}: {error}", files.place()));
     if has_mark(files, STRAY).map_err(unreadable)? {
         let text = cure(files, me.node, "a peer showed that before this start");
         return Err(StartError::Storage(text));
     }
+
     // No peer knows a port that the system has just chosen.
     if founds
         && cluster.listen.port() != 0
@@ -220,6 +223,7 @@ mod tests {
             raise_term(&cluster, member(2).replica, &mut recovered, 700);
             recovered.hard_state.term
         };
+
         let (seeded, restored) = (LogId::new(1, 1), LogId::new(4, 90));
         assert_eq!(term_at_start([1, 2], false, seeded), 1);
         assert_eq!(term_at_start([2, 3], false, seeded), 700);

@@ -30,6 +30,7 @@ impl NodeBuilder {
                 hub: Some(hub),
             })
         };
+
         let smallest = LogOptions {
             segment_bytes: if self.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
             ..LogOptions::default()

@@ -67,12 +67,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         let large_commands = log.max_entry_bytes() > limits::MAX_ENTRY;
         let newest = MachineInfo::of::<S>().offered(large_commands).pack();
         let restored = restore_replica(&log, &mut state, identity(node), newest)?;
+
         let facts = restored.facts(0, address(node), String::new());
         let sink: EventSink = {
             let inbox = Arc::clone(&inbox);
             Arc::new(move |events| inbox.deliver(events))
         };
         let network = plug_in(me, &facts, sink);
+
         let listen = ([127, 0, 0, 1], 1).into();
         let clock = Clock::start();
         let view = Arc::new(StateView::new(state, restored.applied));
@@ -80,6 +82,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         context.max_entry_bytes = log.max_entry_bytes();
         context.large_commands = large_commands;
         let context = Arc::new(context);
+
         let jobs = Jobs::default();
         let listed = listed(node, nodes);
         let founding = BootstrapMembers {
@@ -90,6 +93,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         };
         let config = RaftConfig { node_id: node, ..RaftConfig::default() };
         let settings = settings(&config, me);
+
         let driver = Driver::new(Parts {
             core: restored.core(me, settings, founding, now),
             log,

@@ -54,8 +54,10 @@ pub(crate) fn restore_replica<M: Medium>(
     } else {
         restore_snapshot(state, owner, &log.files().place(), |take| folder.choose(log.snapshot(), fits, take))?
     };
+
     let mut unused = folder.list().map_err(ChooseError::Io)?;
     unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
+
     Ok(Restored {
         recovered: recovered(machine, log, stored, &head, knows_level)?,
         stored,
@@ -106,6 +108,7 @@ pub(crate) fn restore_snapshot<F: Files>(
         if (file.head.cluster, file.head.genesis) != owner {
             return Err(LoadError::OtherCluster.into());
         }
+
         incomplete = None;
         match state.restore(&mut file) {
             Ok(Ok(())) => head = file.head,
@@ -119,6 +122,7 @@ pub(crate) fn restore_snapshot<F: Files>(
         }
         Ok(())
     })?;
+
     match incomplete {
         None => Ok((stored, head)),
         Some(LoadError::Unsupported(why)) => Err(why.into()),
@@ -147,6 +151,7 @@ fn recovered<M: Medium>(
         let read = Configuration::decode(payload).map_err(|why| ReplicaRestoreError::Configuration { index, why })?;
         Ok::<_, ReplicaRestoreError>((index, Arc::new(read)))
     };
+
     let mut configurations = Vec::new();
     let (known, payload) = &head.configuration;
     // A store is as a snapshot that cannot be sent.
@@ -158,6 +163,7 @@ fn recovered<M: Medium>(
     for entry in log.configurations().iter().filter(|entry| entry.id.index > *known) {
         configurations.push(read(entry.id.index, &entry.payload)?);
     }
+
     // The versions of the first configuration are no rise.
     for (nth, (index, read)) in configurations.iter().enumerate() {
         match machine.check_versions(read.versions(), knows_level) {
@@ -166,6 +172,7 @@ fn recovered<M: Medium>(
             Err(why) => return Err(ReplicaRestoreError::UnprovenLevel(why)),
         }
     }
+
     // A crash may leave the founder's ID without the first entry. Then the node belongs to no cluster.
     let blank = configurations.is_empty();
     Ok(Recovered {

@@ -41,6 +41,7 @@ pub(crate) fn start_applier(
     let mut applier = new_applier(Arc::clone(&context));
     // Admission applies from the first command on.
     context.apply_time.add(Default::default());
+
     std::thread::Builder::new().name(name).spawn(move || {
         let _cluster = context.labels().span().entered();
         for job in jobs {
@@ -51,6 +52,7 @@ pub(crate) fn start_applier(
                 context.inbox.request(Request::Fail(reason.to_string()));
             }
         }
+
         // The applier may hold parts of the log.
         or_fail(&context, || applier.close());
         // The context holds the last view, which may keep a store open. A caller that drops its handles after a
@@ -89,6 +91,7 @@ pub(super) fn start_snapshotters<F: Files>(
             let context = Arc::clone(&context);
             snapshotter = snapshotter.for_store(Box::new(move || context.import_needs_room()));
         }
+
         let name = format!("raft-{}-{what}", context.me.node);
         let run = move || {
             let _cluster = context.labels().span().entered();
@@ -105,13 +108,16 @@ pub(super) fn start_snapshotters<F: Files>(
                 }
             }
         };
+
         let thread = std::thread::Builder::new().stack_size(SNAPSHOT_STACK);
         threads.push(thread.name(name).spawn(run)?);
         Ok::<_, std::io::Error>(jobs)
     };
+
     let writing_pace = pace(options.write_bytes_per_second, &stop);
     let writing = start("snapshot", writing_pace, heap::CAN_TRIM)?;
     let transfer = start("transfer", pace(u64::MAX, &stop), false)?;
+
     let sink = Box::new(move |job: SnapshotJob| {
         let to = if job.is_transfer() { &transfer } else { &writing };
         drop(to.send(job));

@@ -45,6 +45,7 @@ impl NodeContext {
             .chain(self.wrong_addresses(&published))
             .chain(self.contested_members(&published))
             .chain(self.may_be_stranded(&published).then(|| STRANDED.to_owned()));
+
         NodeStatus {
             id: self.me,
             cluster: self.cluster,
@@ -146,6 +147,7 @@ impl NodeContext {
         let now = self.clock.now();
         let transport = self.transport.as_ref();
         let links = |node| transport.map_or_else(Default::default, |transport| transport.peer(node));
+
         members
             .filter(|member| member.replica != self.me)
             .map(|member| {
@@ -177,6 +179,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
     };
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
     let log_time_ms = status.log_time_us / 1000;
+
     StatusResponse {
         node_id: status.id.node,
         incarnation: status.id.incarnation.to_string(),
@@ -326,6 +329,7 @@ mod tests {
             }],
             ..PeerTransport::default()
         };
+
         let rows = links(&peer);
         assert_eq!(rows.len(), 1);
         let row = &rows[0];

@@ -43,6 +43,7 @@ impl MachineInfo {
                 1 <= oldest_version && oldest_version <= newest_version,
                 "`VERSIONS` count from 1, and must not be empty"
             );
+
             Self {
                 on_disk: S::ON_DISK,
                 import_needs_room: S::IMPORT_NEEDS_ROOM,

@@ -187,6 +187,7 @@ impl Feed {
         if number.is_none() && index < state.history.start() {
             return Next::Behind;
         }
+
         let next = number.unwrap_or_else(|| state.history.after(index));
         if next >= state.history.next() {
             state.topics.catch_up(cursor.topic, &mut cursor.at);

@@ -47,6 +47,7 @@ impl Node {
             let news = Arc::clone(&cursor.news);
             let mut news = pin!(news.notified());
             news.as_mut().enable();
+
             let found =
                 if replay { self.feed.replay(&mut cursor, &mut number, seen) } else { self.feed.take(&mut cursor) };
             match found {
@@ -67,6 +68,7 @@ impl Node {
                 Next::Behind | Next::Restored(_) => panic!("it is not behind"),
             }
         }
+
         self.feed.leave(&cursor);
     }
 }

@@ -141,6 +141,7 @@ impl Topics {
             }
             topics.push(id);
         }
+
         let topic = Topic {
             filter: filter.clone(),
             news: Arc::default(),
@@ -182,6 +183,7 @@ impl Topics {
             if !topics.is_empty() {
                 continue;
             }
+
             self.by_prefix.remove(prefix.as_bytes());
             if let Some(count) = self.lengths.get_mut(&prefix.len()) {
                 *count -= 1;
@@ -197,6 +199,7 @@ impl Topics {
         if self.topics.is_empty() {
             return Vec::new();
         }
+
         if self.with_deferred > 0 {
             changes.encode_deferred();
         }
@@ -221,6 +224,7 @@ impl Topics {
                 }
             }
         }
+
         let topics = &mut self.topics;
         let woken = self.touched.drain(..).filter_map(|id| {
             let topic = topics.get_mut(&id)?;
@@ -395,21 +399,25 @@ mod tests {
         let mut other = join(&mut topics, &["/a"], true);
         let mut third = join(&mut topics, &["/a"], false);
         assert_eq!(one.0, third.0);
+
         topics.publish(1, &mut changes(&["/a"]), 1000);
         topics.publish(2, &mut changes(&["/a"]), 1000);
         assert_eq!(take(&mut topics, &mut one), Some(1));
         assert_eq!(topics.topics[&one.0].waiting.len(), 2);
         assert_eq!(take(&mut topics, &mut third), Some(1));
         assert_eq!(topics.topics[&one.0].waiting.len(), 1);
+
         // A watcher that has left is not waited for.
         assert_eq!(take(&mut topics, &mut one), Some(2));
         topics.leave(third.0, third.1);
         assert_eq!(topics.topics[&one.0].waiting.len(), 0);
         assert_eq!(topics.topics[&one.0].bytes, 0);
+
         assert!(topics.hears_renewals());
         assert_eq!(take(&mut topics, &mut other), Some(1));
         topics.leave(other.0, other.1);
         assert!(!topics.hears_renewals());
+
         topics.leave(one.0, one.1);
         assert_eq!(topics.watchers(), 0);
         assert!(topics.topics.is_empty() && topics.by_filter.is_empty());
@@ -441,6 +449,7 @@ mod tests {
         const FILTERS: [&[&str]; 4] = [&["/a"], &["/b"], &["/a1", "/b"], &["/"]];
         let (mut random, mut topics) = (crate::sim::Random::named(1, "topics", 0), Topics::default());
         let mut all = Vec::new();
+
         for number in 0..5000 {
             let nth = random.below(7) as usize;
             match (random.below(20), all.get_mut(nth)) {
@@ -473,6 +482,7 @@ mod tests {
                 }
                 _ => {}
             }
+
             assert_eq!(topics.watchers(), all.len());
             for Watcher((id, position), _, queue) in &all {
                 assert_eq!(topics.is_behind(*id, *position), queue.is_none());
@@ -485,6 +495,7 @@ mod tests {
                 }
             }
         }
+
         all.iter().for_each(|watcher| topics.leave(watcher.0.0, watcher.0.1));
         assert_eq!(topics.held(), 0);
     }

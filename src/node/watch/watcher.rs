@@ -285,6 +285,7 @@ impl<S: StateMachine> StateWatch<S> {
             return Err(WatchError::NotTold);
         }
         check(&options.prefixes)?;
+
         let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
         // Joins first and then reads the state, so that no change in between is missed.
         let cursor = context.feed.join(&filter);
@@ -300,6 +301,7 @@ impl<S: StateMachine> StateWatch<S> {
             was_tried: false,
             context,
         };
+
         match options.from {
             WatchFrom::State => watch.read(),
             WatchFrom::After(index) => {
@@ -364,6 +366,7 @@ impl<S: StateMachine> StateWatch<S> {
             let news = Arc::clone(&self.cursor.news);
             let mut news = pin!(news.notified());
             news.as_mut().enable();
+
             match self.step()? {
                 Step::Event(told) => return Ok(told),
                 Step::Again => {
@@ -372,6 +375,7 @@ impl<S: StateMachine> StateWatch<S> {
                 }
                 Step::Idle => {}
             }
+
             // There is no progress to report before the state.
             if matches!(self.phase, Phase::Opening(_)) {
                 self.wait_for_view().await;
@@ -380,6 +384,7 @@ impl<S: StateMachine> StateWatch<S> {
             if self.progress_due <= Instant::now() {
                 return Ok(self.progress());
             }
+
             let stopped = tokio::select! {
                 () = news => false,
                 _ = self.stopped.wait_for(|stopped| *stopped) => true,
@@ -446,6 +451,7 @@ impl<S: StateMachine> StateWatch<S> {
                 self.progress_due = Instant::now() + PROGRESS_INTERVAL;
                 return Ok(Step::Event(WatchEvent::Changes(entry)));
             }
+
             let feed = &self.context.feed;
             let next = match &mut self.phase {
                 Phase::Opening(_) => return Ok(Step::Idle),
@@ -512,6 +518,7 @@ impl<S: StateMachine> StateWatch<S> {
     /// The next entry of the present segment with watched changes that were not delivered.
     fn next_entry(&mut self) -> Option<ChangedEntry> {
         let (segment, nth) = self.segment.as_mut()?;
+
         let mut which = Vec::new();
         let mut at = None;
         loop {
@@ -530,6 +537,7 @@ impl<S: StateMachine> StateWatch<S> {
             }
             *nth += 1;
         }
+
         let Some((index, time_us)) = at else {
             self.segment = None;
             return None;
@@ -542,6 +550,7 @@ impl<S: StateMachine> StateWatch<S> {
         let Phase::Reading { state, prefix, after } = &mut self.phase else {
             return None;
         };
+
         let index = state.id.index;
         let time_us = state.time_us;
         let mut records = Changes::recording(false);
@@ -564,6 +573,7 @@ impl<S: StateMachine> StateWatch<S> {
                 }
                 more
             };
+
             let scan = || S::try_scan(&state.view, below, from.as_deref(), &mut visit);
             if let Err(why) = guarded("scan", scan).unwrap_or_else(|panic| Err(panic.into())) {
                 self.fail(&why);
@@ -574,6 +584,7 @@ impl<S: StateMachine> StateWatch<S> {
                 None => *prefix += 1,
             }
         }
+
         let complete = *prefix == self.filter.prefixes.len();
         if complete {
             self.seen = index;

@@ -109,12 +109,14 @@ impl<S: StateMachine> Applier<S> {
         let pause = retry.lasted.clamp(MIN_PAUSE, MAX_PAUSE).max(took);
         retry.lasted += took;
         let end = retry.lasted + pause;
+
         let context = &self.context;
         let may_miss_skip = || matches!(next, ApplyJob::Entries { .. }) && !context.published().standing.log_is_current;
         while retry.lasted < RETRY_PERIOD && !context.is_halted() && (retry.lasted < end || may_miss_skip()) {
             if retry.lasted >= GRACE_PERIOD {
                 show_failure(context, &retry.why);
             }
+
             // This clock also counts the time for which the machine was suspended.
             let before = context.clock.now();
             // Without a thread of its own, the applier has nothing to wait for.

@@ -26,12 +26,14 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<(), ApplyError> {
         let applied = current.at.index;
         self.give_up_if_due(applied, last)?;
+
         let is_retry = self.retry.is_some();
         let entries = runs.iter().flat_map(|run| entries_in(run));
         let entries =
             entries.skip_while(|entry| is_retry && entry.as_ref().is_ok_and(|entry| entry.id.index <= applied));
         let entries = (applied..).zip(entries).map(|(at, entry)| following(at, entry));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
+
         let context = Arc::clone(&self.context);
         let digests = &context.digests;
         let mut rest = &entries[..];
@@ -50,11 +52,13 @@ impl<S: StateMachine> Applier<S> {
                 Err(ApplyError::Entry { index, why }) => return Err(self.stop_at(index, why)),
                 Err(other) => return Err(other),
             };
+
             self.note_store_works();
             max_entries = max_entries.saturating_mul(2);
             if digests.wants(current.at.index) {
                 digests.note(current.at.index, current.state.digest());
             }
+
             if context.is_halted() {
                 break;
             }
@@ -64,6 +68,7 @@ impl<S: StateMachine> Applier<S> {
                 self.answer_so_far(current);
             }
         }
+
         self.view.update(current);
         Ok(())
     }
@@ -78,6 +83,7 @@ impl<S: StateMachine> Applier<S> {
             work.set(Work { entries, ..slice.work() });
             is_over() || self.context.is_halted()
         };
+
         let earlier_outcomes = self.outcomes.len();
         let earlier_changes = self.changes.len();
         let state = &mut current.state;
@@ -87,11 +93,13 @@ impl<S: StateMachine> Applier<S> {
                 self.outcomes.push_back((id, untyped(outcome)));
             }
         });
+
         if let Err(why) = done {
             self.outcomes.truncate(earlier_outcomes);
             self.changes.truncate(earlier_changes);
             return Err(why);
         }
+
         let progress = &current.state.progress;
         current.at = progress.last;
         current.time_us = progress.time_us;

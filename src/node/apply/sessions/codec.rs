@@ -69,11 +69,13 @@ impl Sessions {
         if bytes.is_empty() {
             return Ok(table);
         }
+
         let mut rest = bytes;
         let version = rest.try_get_u8().map_err(|_| CutOff)?;
         if version != VERSION {
             return Err(SessionsError::Version(version));
         }
+
         table.leaderless_us = rest.try_get_u64_le().map_err(|_| CutOff)?;
         for _ in 0..rest.try_get_u32_le().map_err(|_| CutOff)? {
             let session = rest.try_get_u64_le().map_err(|_| CutOff)?;
@@ -83,6 +85,7 @@ impl Sessions {
             }
             table.insert_session(session, client);
         }
+
         if !rest.is_empty() {
             return Err(SessionsError::LeftOver);
         }

@@ -225,6 +225,7 @@ impl Sessions {
                 Entry::Vacant(vacant) => vacant.insert(Client::clone(&self.open.get(&session)?.client)),
             }
         };
+
         self.bytes -= client.encoded_len();
         let result = change(client);
         self.bytes += client.encoded_len();

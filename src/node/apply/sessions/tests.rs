@@ -52,16 +52,20 @@ fn a_command_that_is_sent_again_is_answered_and_not_applied_again() {
     let mut table = Sessions::new(LIMITS);
     assert!(table.open(5, 10));
     assert!(table.open(6, 10));
+
     assert_eq!(send(&mut table, 11, at(5, 1, 1), "one"), Verdict::Apply);
     assert_eq!(send(&mut table, 12, at(5, 2, 1), "two"), Verdict::Apply);
     assert_eq!(send(&mut table, 13, at(5, 1, 1), "three"), repeat("one"));
     assert_eq!(send(&mut table, 13, at(5, 2, 1), "three"), repeat("two"));
+
     // Another session's number is another command.
     assert_eq!(send(&mut table, 14, at(6, 1, 1), "six"), Verdict::Apply);
+
     // The floor forgets; what is below it is refused, not applied.
     assert_eq!(send(&mut table, 15, at(5, 2, 2), "four"), repeat("two"));
     let stale = Verdict::Refuse(SessionRefusal::Stale { floor: 2 });
     assert_eq!(send(&mut table, 16, at(5, 1, 1), "five"), stale);
+
     // The table goes through a snapshot and answers as before.
     let mut table = Sessions::decode(LIMITS, &table.encode()).expect("its own bytes");
     assert_eq!(send(&mut table, 17, at(5, 2, 2), "seven"), repeat("two"));
@@ -83,15 +87,18 @@ fn the_responses_of_a_session_are_limited() {
     let ahead = |floor| Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window: 4 });
     assert_eq!(send(&mut table, 1, at(1, 5, 1), "x"), ahead(1));
     assert_eq!(send(&mut table, 1, at(1, 4, 1), "12345678"), Verdict::Apply);
+
     // No room for this answer; that it was applied is remembered all the same.
     assert_eq!(send(&mut table, 2, at(1, 2, 1), "123"), Verdict::Apply);
     let not_kept = Verdict::Repeat(None);
     assert_eq!(send(&mut table, 3, at(1, 2, 1), "123"), not_kept);
     assert_eq!(send(&mut table, 3, at(1, 3, 1), "12"), Verdict::Apply);
     assert_eq!(send(&mut table, 3, at(1, 3, 1), ""), repeat("12"));
+
     // With the floor above it there is room again.
     assert_eq!(send(&mut table, 4, at(1, 8, 5), "1234567890"), Verdict::Apply);
     assert_eq!(send(&mut table, 4, at(1, 8, 5), ""), repeat("1234567890"));
+
     assert_eq!(send(&mut table, 5, at(1, u64::MAX, 5), "x"), ahead(5));
     assert_eq!(send(&mut table, 5, at(1, 9, u64::MAX), ""), {
         Verdict::Refuse(SessionRefusal::Stale { floor: u64::MAX })
@@ -104,6 +111,7 @@ fn sessions_expire_by_time_with_a_leader() {
     let expired = Verdict::Refuse(SessionRefusal::Expired);
     assert!(table.open(1, 1_000));
     assert_eq!(send(&mut table, 1_100, at(1, 1, 1), "a"), Verdict::Apply);
+
     // A long time without a leader does not count.
     table.begin_term(5_000);
     assert_eq!(send(&mut table, 6_200, at(1, 1, 1), ""), repeat("a"));
@@ -111,6 +119,7 @@ fn sessions_expire_by_time_with_a_leader() {
     assert_eq!(send(&mut table, 6_302, at(1, 2, 1), ""), expired);
     assert_eq!(table.digest(), 0, "as if there had never been any");
     assert_eq!(table.encoded_len(), 0);
+
     // Time before there was a session leaves no trace.
     let mut other = Sessions::new(LIMITS);
     for table in [&mut table, &mut other] {
@@ -145,12 +154,14 @@ fn a_session_above_the_limit_is_refused() {
         assert!(table.open(session, 10));
     }
     assert_eq!(send(&mut table, 20, at(1, 1, 1), "a"), Verdict::Apply);
+
     let before = table.digest();
     assert!(!table.open(4, 30));
     assert_eq!(table.digest(), before);
     let expired = Verdict::Refuse(SessionRefusal::Expired);
     assert_eq!(send(&mut table, 31, at(4, 1, 1), "a"), expired);
     assert_eq!(send(&mut table, 31, at(3, 1, 1), "a"), Verdict::Apply);
+
     // There is room when one is closed, or was quiet for too long.
     assert!(table.close(3, 32) && !table.close(3, 32));
     assert!(table.open(5, 33) && !table.open(6, 34));
@@ -187,6 +198,7 @@ fn the_digest_covers_all_of_a_session() {
     one.open(1, 10);
     send(&mut one, 11, at(1, 1, 1), "a");
     let base = one.digest();
+
     let changes: [&dyn Fn(&mut Sessions); 5] = [
         &|table| drop(apply(table, 12, at(1, 1, 1), None)),
         &|table| drop(apply(table, 11, at(1, 1, 2), None)),
@@ -199,6 +211,7 @@ fn the_digest_covers_all_of_a_session() {
         change(&mut other);
         assert_ne!(other.digest(), base);
     }
+
     let mut kept = one.clone();
     apply(&mut kept, 11, at(1, 2, 1), Some(&[]));
     apply(&mut one, 11, at(1, 2, 1), None);
@@ -211,16 +224,20 @@ fn damaged_tables_are_refused() {
     assert!(table.open(1, 10));
     send(&mut table, 11, at(1, 1, 1), "answer");
     let bytes = table.encode();
+
     for len in 1..bytes.len() {
         let why = Sessions::decode(LIMITS, &bytes[..len]).expect_err("cut off");
         assert_eq!(why.to_string(), "its sessions are cut off");
     }
+
     let mut newer = bytes.clone();
     newer[0] = 2;
     let why = Sessions::decode(LIMITS, &newer).expect_err("newer");
     assert!(why.to_string().contains("version 2"), "{why}");
+
     let longer = [bytes.as_slice(), &[0]].concat();
     Sessions::decode(LIMITS, &longer).expect_err("something follows");
+
     let mut twice = [&bytes[..], &bytes[13..]].concat();
     twice[9] = 2;
     let why = Sessions::decode(LIMITS, &twice).expect_err("one ID twice");
@@ -239,6 +256,7 @@ fn a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
         let (session, open) = (recent.copied().unwrap_or(0), running.len());
         time_us += random[1] % 20;
         let floor = index / 4;
+
         let [one, other] = [&mut running, &mut restored].map(|table| match random[2] % 32 {
             0..4 => (table.open(index, time_us), None),
             4 => (table.close(session, time_us), None),
@@ -248,13 +266,16 @@ fn a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
                 (false, Some(send(table, time_us, at, "abc")))
             }
         });
+
         assert_eq!(one, other, "{index}");
         assert_eq!(running.encode(), restored.encode(), "{index}");
         assert_eq!(running.digest(), restored.digest(), "{index}");
+
         opened.extend(running.open.contains_key(&index).then_some(index));
         applied += usize::from(one.1 == Some(Verdict::Apply));
         expired += usize::from(one.1.is_some() && running.len() < open);
     }
+
     assert!(applied > 500 && expired > 20, "{applied}, {expired}");
 }
 
@@ -278,6 +299,7 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
         floor += u64::from(random[0].saturating_sub(240));
         responses.remove_below(floor);
         model = model.split_off(&floor);
+
         let seq = floor + u64::from(random[1] % 16);
         if let Entry::Vacant(place) = model.entry(seq) {
             let response = random.get(..usize::from(random[2] % 20));
@@ -285,6 +307,7 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
             responses.insert(seq, response);
             overtaken += usize::from(model.range(seq..).count() > 1);
         }
+
         let mut stored = Vec::new();
         for seq in floor - 1..floor + 17 {
             let expected = model.get(&seq).map(|response| (seq, response.as_deref()));
@@ -295,10 +318,12 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
                 stored.extend(response.unwrap_or_default());
             }
         }
+
         assert_eq!(responses.stored(), stored, "{step}");
         assert_eq!(responses.count(), model.len());
         let kept: usize = model.values().flatten().map(Vec::len).sum();
         assert_eq!(responses.kept_bytes(), kept);
     }
+
     assert!(overtaken > 500, "{overtaken}");
 }

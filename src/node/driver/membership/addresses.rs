@@ -40,12 +40,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     });
                 }
             }
+
             let differs = |listed: &&PeerAddress| {
                 addresses.iter().any(|peer| peer.node == listed.node && peer.address != listed.address)
             };
             moved = self.membership.listed.iter().filter(differs).cloned().collect();
             addresses
         });
+
         if let Some(transport) = &self.context.transport {
             transport.set_future_voters(&self.future_voters());
         }
@@ -122,6 +124,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(current) = self.core.configuration() else {
             return;
         };
+
         let moved = self.network.moved_peers().into_iter().filter_map(|(who, facts)| {
             let member = current.members().find(|member| member.replica == who)?;
             (member.peer_address != facts.peer_address).then(|| at_new_address(member, facts))
@@ -133,6 +136,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         self.membership.auto_join.next_look = now.mono + QUERY_TIMEOUT;
+
         let to = new.replica.node;
         let context = Arc::clone(&self.context);
         let change = move |answer| {
@@ -153,6 +157,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 });
             }
         };
+
         let timeout = Duration::from_micros(QUERY_TIMEOUT);
         self.query(to, Forward::query(ADDRESS_QUERY, timeout, change));
     }

@@ -50,6 +50,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(request) = self.membership.held.take() {
             self.begin_change(now, request);
         }
+
         if now.mono < self.membership.auto_join.next_look || !self.core.is_leader() {
             return;
         }
@@ -58,6 +59,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if ends || self.membership.is_changing() || self.core.lacks_reserve() || !self.core.may_change() {
             return;
         }
+
         self.follow_moved_member(now);
         if self.membership.auto_join.wanted
             && let Some(new) = self.next_to_join()
@@ -72,6 +74,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let waiting = self.network.blank_nodes();
         let still = |who: &ReplicaId| waiting.iter().any(|(other, _)| other == who);
         self.membership.auto_join.left_out.retain(|who, _| still(who));
+
         let mut first = None;
         for (who, facts) in &waiting {
             match fate(&current, &waiting, *who, facts) {
@@ -118,12 +121,14 @@ fn fate(current: &Configuration, waiting: &[(ReplicaId, LocalFacts)], who: Repli
         // Either the connection of a dead process is still open, or two processes have the same node ID.
         return Fate::Nothing;
     }
+
     if !can_be_dialled(&facts.peer_address) {
         return Fate::LeftOut("it advertises no address that others can dial: set its `advertise`");
     }
     if current.members().any(|member| member.peer_address == facts.peer_address) {
         return Fate::LeftOut("it advertises the address of another member: correct its `advertise`");
     }
+
     let offered = Versions::unpack(facts.knows_level);
     if current.versions().has_large_commands() && !offered.has_large_commands() {
         return Fate::LeftOut("it lacks the setting `large_commands`, which the cluster has");
@@ -131,6 +136,7 @@ fn fate(current: &Configuration, waiting: &[(ReplicaId, LocalFacts)], who: Repli
     if !offered.covers(current.versions()) {
         return Fate::LeftOut("its program is too old for the cluster's version or feature level");
     }
+
     Fate::Joins
 }
 

@@ -72,6 +72,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(member) = self.membership.discovery.next_to_ask(now, &self.core) else {
             return;
         };
+
         // The cluster of that member was founded without this node.
         self.context.may_found.send_replace(false);
         let inbox = Arc::clone(&self.context.inbox);
@@ -87,6 +88,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 inbox.request(Request::Discovered(peers.collect()));
             }
         };
+
         let timeout = Duration::from_micros(QUERY_INTERVAL);
         self.query(member, Forward::query(STATUS_QUERY, timeout, report));
     }

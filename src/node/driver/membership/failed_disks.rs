@@ -56,6 +56,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             // The core refuses it.
             return Some(Vec::new());
         };
+
         reports.collect();
         let me = self.context.me.node;
         let waited = now.mono.saturating_sub(at);
@@ -63,6 +64,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let limit = self.core.time_to_store(now.mono);
         let voters = self.core.configuration().into_iter().flat_map(|current| &current.incoming);
         let voters: Vec<_> = voters.map(|voter| voter.replica.node).collect();
+
         let mut failed = Vec::new();
         let mut doubtful = Vec::new();
         for &node in &voters {
@@ -80,9 +82,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 doubtful.push(node);
             }
         }
+
         if !self.core.rests_on(now.mono, &next, &failed, &doubtful) {
             return Some(Vec::new());
         }
+
+        // The other voters are asked about their room only once for each change.
         if !std::mem::replace(&mut reports.asked, true) {
             for voter in voters.into_iter().filter(|voter| *voter != me) {
                 let (reply, answer) = oneshot::channel();
@@ -92,6 +97,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 reports.pending.push((voter, answer));
             }
         }
+
         doubtful.is_empty().then_some(failed)
     }
 }

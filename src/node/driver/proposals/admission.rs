@@ -58,12 +58,14 @@ impl Admission {
     /// Takes the applier's work since the last call. `idle`: it has applied all that is committed.
     pub(super) fn measure(&mut self, now: Micros, work: Option<Work>, idle: bool) {
         let Some(work) = work else { return };
+
         if now >= self.period_end {
             let follows = now < self.period_end + PERIOD;
             self.recent = [0, if follows { self.recent[0] } else { 0 }];
             self.period_end = now + PERIOD;
         }
         self.recent[0] += work.entries;
+
         let cost = self.cost.get_or_insert_default();
         if work.entries > 0 {
             self.earlier_cost = std::mem::replace(cost, work.cost());
@@ -71,6 +73,7 @@ impl Admission {
             // One slow measurement may be a pause of the thread, and no further work corrects it.
             *cost = cost.min(self.earlier_cost);
         }
+
         if let Some(hold) = &mut self.hold {
             hold.passing.earn(work.entries);
             hold.work.add(work);

@@ -115,11 +115,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.proposals.queue(proposal);
             }
         }
+
         let limit = self.log.max_entry_bytes();
         if proposals.iter().any(|own| own.payload.len() > limit) {
             let all = std::mem::take(proposals).into_iter();
             proposals.extend(all.filter_map(|own| fit_for_log(own, limit)));
         }
+
         // An upgrade may end while this node's own proposals wait, and later ones must not overtake them.
         let mut waiting = self.proposals.decoding.waiting.iter();
         if !proposals.is_empty() && (self.is_ahead() || waiting.any(|earlier| earlier.from.is_none())) {
@@ -127,6 +129,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 proposals.extend(self.decode(now, proposal, None));
             }
         }
+
         if self.stopping {
             self.proposals.decoding.refuse_until(Micros::MAX, &ProposeError::ShuttingDown);
         }
@@ -147,15 +150,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let machine = self.context.machine;
         let large = self.context.large_commands;
         let check_here = || check(machine, large, proposal.kind, &proposal.payload);
+
         if decoder.is_none() && decoding.waiting.is_empty() {
             let verdict = check_here();
             return self.accept(proposal, from, verdict);
         }
+
         let budgets = &self.context.budgets;
         if decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes {
             proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
             return None;
         }
+
         let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
         if decoder.is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
             job.verdict.get_or_init(check_here);

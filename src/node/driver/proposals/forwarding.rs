@@ -36,6 +36,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.context.me.node),
             _ => None,
         };
+
         let mut batch = Vec::with_capacity(proposals.size_hint().0);
         for proposal in proposals {
             match leader.filter(|_| proposal.forward) {
@@ -49,6 +50,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 None => proposal.answer(Err(path.refusal.clone())),
             }
         }
+
         if let Some(leader) = leader.filter(|_| !batch.is_empty()) {
             self.network.forward_all(leader, batch);
         }
@@ -59,6 +61,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for (peer, outcome) in queues.peer_answers.drain(..) {
             peer.answer(Ok(outcome));
         }
+
         for answer in &queues.leader_answers {
             self.proposals.labels.answered(answer.sent, &answer.proposal);
         }
@@ -68,6 +71,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         {
             self.proposals.leader_applied = last;
         }
+
         // The entries may arrive in a later turn than the answer.
         if self.proposals.leader_applied.index > self.core.commit() {
             self.core.learn_commit(self.proposals.leader_applied, &mut self.scratch);
@@ -104,6 +108,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             };
             return forward.reply.answer(Ok(answer));
         }
+
         let Forward { term, kind, payload, patience: timeout, reply, line, .. } = forward;
         let label = line.and_then(|at| Label::of(at.number));
         let position = match line.filter(|at| !Label::is_single(at.number)) {
@@ -113,6 +118,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             },
             None => None,
         };
+
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
         let reply = match term {
@@ -123,6 +129,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         proposal.position = position;
         proposal.proposer = Proposer::Peer(from.node, label);
         proposal.trace = Trace::of_peer(self.context.me.node, from);
+
         if let Some(proposal) = self.decode(now, proposal, Some(from)) {
             self.proposals.queue(proposal);
         }
@@ -143,6 +150,7 @@ fn add_forward(
     if left == 0 {
         return proposal.answer(Err(ProposeError::Deadline));
     }
+
     let label = labels.choose(now.mono, &proposal);
     let line = match &proposal.position {
         Some(position) => match position.forward_to(leader, label) {
@@ -151,6 +159,7 @@ fn add_forward(
         },
         None => label.map(|label| InLine { number: label.single(new_number()), place: 0 }),
     };
+
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
     let budgets = &context.budgets;
     let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
@@ -160,10 +169,12 @@ fn add_forward(
             retry_after_ms: 10,
         }));
     };
+
     labels.sent(now.mono, &proposal, label);
     if let Some(trace) = &mut proposal.trace {
         trace.forwarding();
     }
+
     let path = Arc::clone(path);
     let forward = Forward {
         line,

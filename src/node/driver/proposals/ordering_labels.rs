@@ -86,12 +86,14 @@ impl Labels {
         if proposal.kind != EntryKind::Command {
             return;
         }
+
         if let Entry::Occupied(mut open) = self.proposers.entry(proposal.proposer) {
             open.get_mut().count -= 1;
             if open.get().count == 0 {
                 open.remove();
             }
         }
+
         let later = self.periods.partition_point(|period| period.start <= sent);
         self.periods[later - 1].open -= 1;
         let is_answered = |period: &mut Period| period.open == 0;

@@ -173,6 +173,7 @@ impl Passing {
                 queued.push_back(command);
                 continue;
             }
+
             let mut limit = forecast.limit(&command);
             if command.patience.is_none() {
                 command.patience = NonZero::new(command.time_left(forecast.now));
@@ -180,6 +181,7 @@ impl Passing {
                     limit = limit.min(command.time_to_apply(forecast.now));
                 }
             }
+
             let ahead = before[in_time.len()];
             if forecast.wait(ahead, &command) <= limit || command.is_internal() || forecast.can_wait(&command) {
                 before.push(ahead + forecast.work(&command));
@@ -220,12 +222,14 @@ impl Passing {
         let reserve = forecast.work_in(RESERVED_WORK).max(1);
         self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
         self.margin_tokens = self.margin_tokens.min(reserve.saturating_mul(MARGIN_DIVISOR));
+
         let spare = spare_work(forecast, in_time, before);
         let mut urgent = UrgentCommands::default();
         let mut groups = Groups::default();
         for late in late.iter() {
             groups.count(&late.command);
         }
+
         let mut noted = 0;
         let mut passed = 0;
         for late in late {
@@ -234,12 +238,14 @@ impl Passing {
                 urgent.note(command, position);
             }
             noted = late.position;
+
             let is_busy = groups.is_busy(&late.command);
             let reserved = if is_busy { reserve } else { 0 };
             let work = forecast.work(&late.command);
             if self.tokens / TOKENS_PER_PASS < reserved.saturating_add(work) {
                 continue;
             }
+
             let allowed = urgent.first_position(&late.command).max(groups.first_position(&late.command));
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
@@ -250,6 +256,7 @@ impl Passing {
             if !is_in_time(allowed) && !may_be_late {
                 continue;
             }
+
             let needed = reserve.saturating_add(passed + work);
             let mut position = allowed.max(spare.partition_point(|spare| *spare < needed));
             if !is_in_time(position) {
@@ -260,6 +267,7 @@ impl Passing {
                 self.margin_tokens -= MARGIN_DIVISOR * work;
                 position = allowed;
             }
+
             debug_assert!(position < late.position);
             groups.close_before(&late.command, position);
             late.new_position = Some(position);

@@ -143,6 +143,7 @@ impl Call {
             return Ok(false);
         };
         let (index, members) = members?;
+
         let waiting = self.waiting();
         let votes = members.is_voter(self.node.context().me);
         let seen = self.seen.get_or_insert_with(|| Incarnations::new(&members));
@@ -171,6 +172,7 @@ impl Call {
             let is_new = self.seen.is_some();
             return is_new.then_some((index, members)).ok_or(MembersError::NotVoter);
         }
+
         let confirmed = loop {
             match self.node.read_index(DEFAULT_DEADLINE).await {
                 Ok((index, _)) => break index,
@@ -180,6 +182,7 @@ impl Call {
                 }
             }
         };
+
         loop {
             if let Some(settled) = self.settled_members(confirmed)? {
                 return Ok(settled);
@@ -245,6 +248,7 @@ impl Call {
                 return Ok(false);
             }
         }
+
         let changes = leaving.into_iter().map(Change::Demote).collect();
         self.change(index, changes).await
     }
@@ -267,6 +271,7 @@ impl Call {
                 voter.node
             });
         }
+
         let mut missing = Vec::from_iter(voters.iter().map(|voter| voter.node));
         while 2 * missing.len() >= voters.len() {
             // A node that an earlier round has named is a better guess than one that was asked a moment ago.
@@ -288,6 +293,7 @@ impl Call {
             .iter()
             .all(|change| matches!(change, Change::AddLearner(_) | Change::Demote(_) | Change::Remove(_)));
         let options = ChangeOptions { expected: Some(index), deadline: None };
+
         self.obstacle = MembersError::Unknown;
         let mut status = self.node.watch_status();
         let term = self.node.current_term();
@@ -297,6 +303,7 @@ impl Call {
             // A follower would keep waiting for a step that was lost with its leader.
             _ = status.wait_for(|view| view.term > term) => Err(ChangeError::Unknown),
         };
+
         match outcome {
             Ok(_) => Ok(is_last),
             Err(why @ (ChangeError::Invalid(_) | ChangeError::NoRoom)) => Err(MembersError::Refused(why)),

@@ -74,12 +74,14 @@ impl Incarnations {
                 return Err(MembersError::PromotionPending(node));
             }
         }
+
         for voter in &members.incoming {
             self.keep_to(voter.replica)?;
         }
         // A node that is absent must not keep the call from noting the directories of the others.
         let look = |node: &NodeId| self.missing(*node, members, waiting);
         let found: Vec<_> = ids.iter().map(look).collect();
+
         let mut promoted = members.promotions.iter().map(|promotion| promotion.learner.node);
         let mut additions = Vec::new();
         for (&node, new) in ids.iter().zip(found) {
@@ -90,12 +92,14 @@ impl Incarnations {
                 additions.push(Change::Promote(node));
             }
         }
+
         if !additions.is_empty() {
             return Ok(Step::Change(additions));
         }
         if let Some(node) = promoted.next() {
             return Err(MembersError::CatchingUp(node));
         }
+
         let voters = members.incoming.iter().map(|voter| voter.replica.node);
         let others = Vec::from_iter(voters.filter(|node| !ids.contains(node)));
         if others.is_empty() {
@@ -116,12 +120,14 @@ impl Incarnations {
         if members.promotions.iter().any(|promotion| promotion.replaces == voter && promotion.learner.node != node) {
             return Err(MembersError::ReplacementPending(node));
         }
+
         let successor = find(&members.learners, node);
         for member in successor.into_iter().chain([voter]) {
             if !self.first.contains(&member) {
                 self.keep_to(member)?;
             }
         }
+
         if let Some(mut new) = self.waiting(node, waiting)? {
             new.priority = old.priority;
             // An earlier successor has lost its directory too. Of the two members, the core removes the learner.
@@ -129,6 +135,7 @@ impl Incarnations {
             let replace = Change::Replace { old: node, new };
             return Ok(changes(lost.into_iter().chain([replace])));
         }
+
         let has_predecessor = members.tombstones.iter().any(|gone| gone.node == node);
         let absent = MembersError::NotWaiting(node);
         match (self.chosen.get(&node).copied(), successor) {

@@ -58,6 +58,7 @@ fn differences(old: &Configuration, new: &Configuration) -> Vec<Committed> {
     let mut changes: Vec<_> = members.collect();
     // After a replacement under the same id, the last line about that id is to say that it votes.
     changes.sort_by_key(|change| !matches!(change, Committed::Member { was: "removed", .. }));
+
     let from = Versions::unpack(old.feature_level);
     let to = Versions::unpack(new.feature_level);
     if to.level > from.level {
@@ -107,12 +108,14 @@ mod tests {
             configuration(&[2], &[], &[1, 3]),
             configuration(&[2], &[], &[3]),
         ];
+
         let mut changes = Changes::default();
         let mut noted = Vec::new();
         for (index, configuration) in (1..).zip(history.map(Arc::new)) {
             let new = changes.note(replica(3), index, &configuration);
             noted.extend(new.into_iter().map(|change| (index, change)));
         }
+
         let member = |node, was| Committed::Member { who: replica(node), was };
         let expected =
             [(5, member(2, "promoted to a voter")), (5, member(1, "demoted to a learner")), (6, member(1, "removed"))];

@@ -52,9 +52,11 @@ impl Contact {
                 self.subject.change(look, Line::Heard { peer, silent });
             }
         }
+
         if look.now <= heard_at.max(self.led_since) + limit {
             return answered_at.is_some();
         }
+
         if !look.is_excused {
             let silent = look.now - heard_at;
             // When a link returns, the campaigns that have queued up arrive together, just before the answers.

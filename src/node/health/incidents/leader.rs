@@ -32,6 +32,7 @@ impl Leader {
             }
             return true;
         }
+
         // A leader that hands over is heard until its successor campaigns, and so is not lost.
         if let Some((leader, term)) = self.followed
             && silent >= look.shortest_timeout

@@ -64,6 +64,7 @@ impl Record<Line> {
                 )
             };
         }
+
         match self.line {
             Line::Paused { time } => log!("this process was paused or lacked processor time", paused_ms = ms(time)),
             Line::Lost { leader, silent } => {

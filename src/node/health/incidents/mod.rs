@@ -157,6 +157,7 @@ impl Incidents {
                 }
             }
         }
+
         self.log_due(node, now);
     }
 
@@ -205,6 +206,7 @@ impl Incidents {
             .followers
             .values_mut()
             .flat_map(|follower| [&mut follower.contact.subject, &mut follower.catch_up.subject]);
+
         for subject in own.into_iter().chain(followers) {
             if let Some(record) = subject.take_due(now) {
                 record.log(node, &self.links);

@@ -78,6 +78,7 @@ impl Alone {
         let frozen = other.context.applied::<Router>();
         let current = other.context.typed_view::<Router>().current();
         current.state.machine.freeze().write(&mut bytes).expect("written");
+
         self.last = frozen.id.index + ahead;
         let last = LogId::new(1, self.last);
         let restoring = Restoring {
@@ -89,6 +90,7 @@ impl Alone {
             }),
             done: Box::new(|_| {}),
         };
+
         self.applier.run(ApplyJob::Restore(restoring)).expect("restores");
         self.applier.run(ApplyJob::Show).expect("shows");
         self.last
@@ -183,8 +185,10 @@ fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
         let mut alone = Alone::new();
         let mut watch = alone.watch(&[prefix], WatchFrom::After(0));
         assert_eq!(words(&mut watch), ["up to 0"]);
+
         alone.apply([offset("s", 1), watermark(1), sidecar("a")]);
         assert_eq!(words(&mut watch), expected, "{prefix}");
+
         drop(watch);
         let _other = alone.watch(&["/pipelines/"], WatchFrom::State);
         alone.apply([offset("s", 2)]);
@@ -195,6 +199,7 @@ fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
             _ => panic!("no segment after {after}"),
         });
         assert_eq!(deferred, [prefix == "/sidecars/", true], "{prefix}");
+
         // A later watcher gets them all the same.
         let mut late = alone.watch(&["/offsets/"], WatchFrom::After(0));
         let second = "4: +/offsets/source/s/0";
@@ -211,9 +216,11 @@ fn watchers_of_other_keys_never_call_the_encoder() {
             panic!("encoded");
         }
     }
+
     let alone = Alone::new();
     let mut watch = alone.watch(&["/a", "/offsetss"], WatchFrom::After(0));
     assert_eq!(words(&mut watch), ["up to 0"]);
+
     let (mut changes, encoder) = (Changes::recording(false), Arc::new(Unused));
     changes.begin(1, 1);
     for number in [0, 1] {
@@ -222,6 +229,7 @@ fn watchers_of_other_keys_never_call_the_encoder() {
     }
     changes.end();
     alone.context.feed.publish(&mut changes, 1, 1);
+
     assert_eq!(words(&mut watch), ["1: +/a0 +/a1"]);
 }
 
@@ -246,6 +254,7 @@ fn renewals_are_delivered_on_request() {
     alone.apply([sidecar("a")]);
     let beat =
         || RouterCommand::UpdateSidecarHeartbeat { sidecar_id: "a".into(), timestamp: 7, health: Default::default() };
+
     let mut deaf = alone.watch(&[], WatchFrom::After(1));
     alone.apply([beat()]);
     let options = WatchOptions { renewals: true, from: WatchFrom::After(1), ..WatchOptions::default() };
@@ -254,11 +263,13 @@ fn renewals_are_delivered_on_request() {
     assert_eq!(words(&mut deaf), ["4: +/offsets/source/s/0", "up to 4"]);
     // The renewal before the first request was not recorded.
     assert_eq!(words(&mut hears), ["3: +/sidecars/a", "4: +/offsets/source/s/0", "up to 4"]);
+
     alone.apply([beat()]);
     let Ok(Some(WatchEvent::Changes(entry))) = hears.try_next() else {
         panic!("a renewal");
     };
     assert_eq!(entry.changes().next().map(|change| change.cause), Some(Cause::Renewal));
+
     drop(hears);
     alone.apply([beat()]);
     let mut late = alone.watch(&[], WatchFrom::After(5));
@@ -272,14 +283,17 @@ fn the_history_is_limited_and_older_requests_are_refused() {
     for n in 1..=1000 {
         alone.apply([offset("s", n)]);
     }
+
     let Err(WatchError::Compacted { oldest }) = alone.try_watch(&[], WatchFrom::After(1)) else {
         panic!("1 is long gone");
     };
     assert!((850..1000).contains(&oldest), "{oldest}");
+
     let mut watch = alone.watch(&[], WatchFrom::After(oldest));
     let told = words(&mut watch);
     assert_eq!(told.len() as u64, 1000 - oldest + 1);
     assert!(told[0].starts_with(&format!("{}: ", oldest + 1)), "{told:?}");
+
     // A watcher whose position is dropped while it searches the history.
     let mut slow = alone.watch(&[], WatchFrom::After(oldest));
     assert!(matches!(slow.try_next(), Ok(Some(WatchEvent::Changes(_)))));
@@ -288,6 +302,7 @@ fn the_history_is_limited_and_older_requests_are_refused() {
     }
     let resume_from = Some(oldest + 1);
     assert_eq!(words(&mut slow), [format!("{:?}", WatchEnded::Behind { resume_from })]);
+
     assert_eq!(alone.context.feed.watchers(), 2);
     drop((slow, watch));
     assert_eq!(alone.context.feed.watchers(), 0);
@@ -300,8 +315,10 @@ fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     let mut other = alone.watch(&["/sidecars/"], WatchFrom::State);
     let mut reads = alone.watch(&["/offsets/source/"], WatchFrom::State);
     assert_eq!(words(&mut slow), ["up to 0"]);
+
     alone.apply([offset("s", 1)]);
     assert_eq!(words(&mut slow).len(), 1);
+
     for n in 2..=1000 {
         alone.apply([offset("s", n)]);
     }
@@ -311,6 +328,7 @@ fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     assert_eq!(words(&mut reads), ["0 has ", "Behind { resume_from: Some(0) }"]);
     assert_eq!(words(&mut other), ["0 has "], "it is not behind");
     assert_eq!(alone.behind.load(Ordering::Relaxed), 2);
+
     // The slow watcher resumes without a loss.
     let mut again = alone.watch(&["/offsets/"], WatchFrom::After(1));
     let told = words(&mut again);
@@ -329,12 +347,15 @@ fn after_a_snapshot_a_watcher_gets_one_reset_and_the_state() {
     let mut ahead = alone.watch(&["/sidecars/"], WatchFrom::After(100));
     let mut reads = alone.watch(&["/sidecars/"], WatchFrom::State);
     assert_eq!(words(&mut watch), ["1 has /sidecars/a"]);
+
     let at = alone.restore(&other, 10);
     alone.apply([sidecar("c")]);
     assert_eq!(words(&mut watch), ["reset 13", "14 has /sidecars/a /sidecars/b /sidecars/c"]);
     assert_eq!(words(&mut reads), words_of_reset());
+
     alone.apply([sidecar("d")]);
     assert_eq!(words(&mut watch), ["15: +/sidecars/d"]);
+
     // Changes up to the snapshot are not there; a watcher that was told them elsewhere needs none.
     assert!(matches!(alone.try_watch(&[], WatchFrom::After(at - 1)), Err(WatchError::Compacted { oldest: 13 })));
     assert_eq!(words(&mut ahead), ["up to 100"]);
@@ -368,8 +389,10 @@ fn a_large_state_comes_in_parts_of_one_moment() {
     };
     alone.apply((0..20).map(save));
     alone.apply([sidecar("a")]);
+
     let mut watch = alone.watch(&["/checkpoints/", "/sidecars/"], WatchFrom::State);
     assert!(words(&mut alone.watch(&["/groups/"], WatchFrom::State)) == ["21 has "]);
+
     let (mut keys, mut parts) = (Vec::new(), 0);
     loop {
         let Ok(Some(WatchEvent::State(part))) = watch.try_next() else {
@@ -383,6 +406,7 @@ fn a_large_state_comes_in_parts_of_one_moment() {
         }
         alone.apply([save(50 + parts)]);
     }
+
     assert_eq!((keys.len(), parts), (21, 7));
     assert_eq!(words(&mut watch).len(), parts - 1);
 }
@@ -407,6 +431,7 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
     let first = watch.next().await.expect("the state");
     assert_eq!(word(&first), "0 has ");
     assert!(waits(&mut watch));
+
     let begun = tokio::time::Instant::now();
     alone.apply([offset("s", 1)]);
     let mark = watch.next().await.expect("a mark");
@@ -439,6 +464,7 @@ fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     let mut watch = watch.expect("it begins");
     assert_eq!(context.feed.watchers(), 1);
     assert!(matches!(watch.next_if_ready(), Ok(None)));
+
     let begun = std::time::Instant::now();
     assert!(matches!(watch.try_next(), Ok(None)));
     assert!(begun.elapsed() >= Duration::from_millis(50), "the first call waits");
@@ -447,6 +473,7 @@ fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     }
     assert!(begun.elapsed() < Duration::from_secs(10), "no later one does");
     assert_eq!(watch.resume_from(), None);
+
     drop(applying);
     context.typed_view::<Router>().release();
     assert!(matches!(watch.try_next(), Ok(Some(WatchEvent::State(_)))));
@@ -467,6 +494,7 @@ impl Checked {
         let key = |index: LogIndex| log[index as usize - 1].as_str();
         let watched = |index: &LogIndex| key(*index).starts_with(prefix);
         let next = (self.known + 1..=last).find(watched);
+
         let event = self.watch.try_next();
         match &event {
             Ok(Some(WatchEvent::State(part))) => {
@@ -498,6 +526,7 @@ impl Checked {
                 assert_eq!((dropped, *ended), (true, WatchEnded::Behind { resume_from }));
             }
         }
+
         assert_eq!(self.watch.resume_from(), (!self.reads).then_some(self.known));
         event.is_ok()
     }
@@ -510,6 +539,7 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
         let (history, behind) = [(1 << 20, 1 << 20), (2000, 1 << 20), (1 << 20, 200)][seed as usize % 3];
         let (mut alone, mut leader) = (Alone::with_limits(history, behind), Alone::new());
         let (mut log, mut all, mut snapshot) = (Vec::new(), Vec::<Checked>::new(), 0);
+
         for _ in 0..250 {
             let (nth, start) = (random.below(4) as usize, alone.context.feed.start());
             if random.chance(200) {
@@ -551,10 +581,12 @@ async fn a_snapshot_wakes_a_watcher_and_each_event_delays_the_progress_report() 
         }
         told.join(", ")
     });
+
     tokio::time::sleep(Duration::from_secs(8)).await;
     alone.apply([sidecar("a")]);
     tokio::time::sleep(Duration::from_secs(6)).await;
     alone.restore(&other, 9);
+
     let expected = "1 s 0 has , 6 s up to 0, 8 s 1: +/sidecars/a, 13 s up to 1, 14 s reset 9, 14 s 9 has , \
         19 s up to 9";
     assert_eq!(watches.await.expect("it ends"), expected);
@@ -610,6 +642,7 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             ("status", Box::pin(async { drop(status.changed().await) })),
             ("watcher", Box::pin(async { drop(watch.next().await) })),
         ];
+
         for (who, index) in [("proposer", last - 1), ("forwarding proposer", last)] {
             if restores {
                 break;
@@ -624,6 +657,7 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             }
             tasks.push((who, Box::pin(async { drop(answer.await) })));
         }
+
         let mut woken = Vec::new();
         for (who, task) in &mut tasks {
             let (found, finds) = mpsc::channel();
@@ -631,11 +665,13 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             woken.push((*who, finds));
         }
+
         if restores {
             alone.restore(&other, last)
         } else {
             alone.apply([offset("s", last), offset("t", last)])
         };
+
         for (who, finds) in woken {
             let (applied, time_us, state, in_feed) = finds.try_recv().expect(who);
             assert_eq!((applied, time_us), (last, last * 1000), "{who}");

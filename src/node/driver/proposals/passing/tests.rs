@@ -159,6 +159,7 @@ fn renewals_pass_importers_that_fill_their_deadline_and_repeat_what_is_refused()
         let mut leader = Leader { error, ..Leader::default() };
         leader.import(1, 1200, 10 * SECOND);
         leader.run(1);
+
         let mut renewals = Vec::new();
         for step in 0..12 * STEPS_A_SECOND {
             leader.import(1, 2 * STEP, 10 * SECOND);
@@ -170,6 +171,7 @@ fn renewals_pass_importers_that_fill_their_deadline_and_repeat_what_is_refused()
             leader.step();
         }
         leader.run(2);
+
         assert!(leader.has_applied(&renewals), "{error}");
     }
 }
@@ -203,6 +205,7 @@ fn any_mixture_keeps_the_order_of_each_proposer_and_session() {
         let mut random = Random::named(seed, "passing", 0);
         let mut leader = Leader::default();
         leader.import(0, 200, 60 * SECOND);
+
         let mut sent = Vec::new();
         for _ in 0..60 {
             for _ in 0..random.below(8) {
@@ -218,6 +221,7 @@ fn any_mixture_keeps_the_order_of_each_proposer_and_session() {
             leader.step();
         }
         leader.run(5);
+
         sent.retain(|(number, ..)| leader.has_applied(&[*number]));
         for (nth, (later, proposer, session)) in sent.iter().enumerate() {
             for (earlier, other, other_session) in &sent[..nth] {
@@ -229,5 +233,6 @@ fn any_mixture_keeps_the_order_of_each_proposer_and_session() {
             }
         }
     }
+
     assert!(passes > 100, "{passes}");
 }
