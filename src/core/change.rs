@@ -85,8 +85,7 @@ impl Configuration {
         }
         // The leader makes the promotions later: their configurations must be valid, too.
         for promotion in &next.promotions {
-            let then = next.promoted(promotion).check();
-            then.map_err(|_| "a node with that id is a voter already; use replace")?;
+            next.promoted(promotion).check().map_err(|_| "a node with that id is a voter already; use replace")?;
         }
         Ok(next)
     }
@@ -199,14 +198,12 @@ impl Configuration {
     }
 
     fn update(&mut self, info: &MemberInfo) -> Result<(), &'static str> {
-        let mut all = self.incoming.iter_mut().chain(&mut self.learners);
-        let member = all.find(|member| member.replica == info.replica);
+        let member = self.incoming.iter_mut().chain(&mut self.learners).find(|member| member.replica == info.replica);
         *member.ok_or("there is no such member with that data directory")? = info.clone();
         Ok(())
     }
 }
 
 fn find(members: &[MemberInfo], node: NodeId) -> Option<ReplicaId> {
-    let mut all = members.iter().map(|member| member.replica);
-    all.find(|replica| replica.node == node)
+    members.iter().map(|member| member.replica).find(|replica| replica.node == node)
 }

@@ -49,8 +49,7 @@ impl RaftCore {
         let end = self.log.last().index;
         let due = self.others.iter().filter_map(|member| {
             let peer = self.peers.get(&member.node)?;
-            let due = peer.notice_due(end, &self.settings);
-            due.filter(|_| peer.answered == Some(*member))
+            peer.notice_due(end, &self.settings).filter(|_| peer.answered == Some(*member))
         });
         due.min().unwrap_or(Micros::MAX)
     }

@@ -442,8 +442,7 @@ mod tests {
     #[test]
     fn invalid_configurations_are_refused() {
         let refusal = |configuration: &Configuration| {
-            let read = Configuration::decode(&configuration.encode());
-            read.err().map(|ConfigurationError(why)| why)
+            Configuration::decode(&configuration.encode()).err().map(|ConfigurationError(why)| why)
         };
         let in_life = |node: NodeId, life: u8| MemberInfo {
             replica: ReplicaId::new(node, Incarnation([life; 16])),

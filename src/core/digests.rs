@@ -93,8 +93,7 @@ impl Digests {
 
     /// Records a member's digest. Returns whether it is new.
     fn record(&mut self, from: ReplicaId, index: LogIndex, digest: u128) -> bool {
-        let at = self.others.entry(index).or_default();
-        let news = at.insert(from, digest) != Some(digest);
+        let news = self.others.entry(index).or_default().insert(from, digest) != Some(digest);
         while self.others.len() > KEPT {
             self.others.pop_first();
         }

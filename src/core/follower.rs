@@ -197,8 +197,7 @@ impl EntrySummary {
     /// lowest node id.
     fn founder(&self) -> Option<Incarnation> {
         let (_, first) = self.configurations.iter().find(|(index, _)| *index == 1)?;
-        let voters = first.incoming.iter().map(|member| member.replica);
-        voters.min().map(|founder| founder.incarnation)
+        first.incoming.iter().map(|member| member.replica).min().map(|founder| founder.incarnation)
     }
 
     fn term_at(&self, index: LogIndex) -> Option<Term> {

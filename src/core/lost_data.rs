@@ -54,9 +54,7 @@ impl RaftCore {
         let (Some(survey), Some(configuration)) = (self.survey(), self.configuration()) else {
             return Vec::new();
         };
-        let others = self.others.iter().copied();
-        let missing = others.filter(|who| configuration.is_voter(*who) && !survey.contains(who));
-        missing.collect()
+        self.others.iter().copied().filter(|who| configuration.is_voter(*who) && !survey.contains(who)).collect()
     }
 
     /// Asks the voters that have not reported their terms. Every replica refuses a pre-vote for term 0, and names its

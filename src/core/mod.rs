@@ -733,8 +733,7 @@ impl RaftCore {
 
     fn configuration_changed(&mut self) {
         let members = self.configurations.last().map(|(_, configuration)| {
-            let members = configuration.members().map(|member| member.replica);
-            members.filter(|who| *who != self.me).collect()
+            configuration.members().map(|member| member.replica).filter(|who| *who != self.me).collect()
         });
         self.others = members.unwrap_or_default();
         // Lease promises were made under another configuration.

@@ -54,8 +54,7 @@ impl RaftCore {
         let ready = |peer: &&Peer| self.can_win_in_time(now, peer) && self.has_caught_up(peer);
         let ready = self.preferred_voters().filter_map(|(priority, who)| {
             let peer = self.active_peer(now, who).filter(ready)?;
-            let counts = self.priority_counts(now, who.node);
-            counts.then_some((priority, peer.match_index, who))
+            self.priority_counts(now, who.node).then_some((priority, peer.match_index, who))
         });
         let (_, _, best) = ready.max()?;
         let idle = self.settled_configuration().is_some() && !self.is_transferring();
@@ -67,8 +66,7 @@ impl RaftCore {
         let voters = self.configuration().map_or(&[][..], |all| &all.incoming);
         let own = voters.iter().find(|voter| voter.replica == self.me);
         let own = own.map_or(u32::MAX, |own| own.priority);
-        let preferred = voters.iter().filter(move |voter| voter.priority > own);
-        preferred.map(|voter| (voter.priority, voter.replica))
+        voters.iter().filter(move |voter| voter.priority > own).map(|voter| (voter.priority, voter.replica))
     }
 
     /// Whether a peer could store its vote, which takes two syncs, within the time of a transfer. It need not hold all

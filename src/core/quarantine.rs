@@ -40,8 +40,7 @@ impl RaftCore {
     /// The last committed entry below every skip in the log that is not among the `known` ones.
     pub(crate) fn last_applicable(&self, known: &[LogIndex]) -> LogIndex {
         let newest = self.configuration().into_iter();
-        let skipped = newest.flat_map(|newest| newest.skipped.iter());
-        let uncommitted = skipped.filter(|index| !known.contains(index));
+        let uncommitted = newest.flat_map(|newest| newest.skipped.iter()).filter(|index| !known.contains(index));
         let first = uncommitted.min().map_or(LogIndex::MAX, |index| index - 1);
         self.commit.min(first)
     }

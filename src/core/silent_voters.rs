@@ -85,8 +85,7 @@ impl RaftCore {
         if next.outgoing.is_empty() && !displaces || next.is_quorum(is_heard) {
             return Vec::new();
         }
-        let missing = voters().filter(|who| !is_heard(*who));
-        let mut missing: Vec<_> = missing.map(|who| who.node).collect();
+        let mut missing: Vec<_> = voters().filter(|who| !is_heard(*who)).map(|who| who.node).collect();
         missing.sort_unstable();
         missing.dedup();
         missing

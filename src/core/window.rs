@@ -158,8 +158,7 @@ impl Window {
 
     /// Times out all pending appends. They may still be answered.
     pub(super) fn give_up(&mut self) {
-        let under_way = self.appends.front().zip(self.appends.back());
-        let under_way = under_way.map(|(oldest, newest)| (oldest.seq, newest.seq));
+        let under_way = self.appends.front().zip(self.appends.back()).map(|(oldest, newest)| (oldest.seq, newest.seq));
         let late = match (self.late, under_way) {
             (Some((first, _)), Some((_, last))) => Some((first, last)),
             (before, now) => before.or(now),

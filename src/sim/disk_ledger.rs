@@ -169,8 +169,7 @@ impl Workload for DiskLedgerWorkload {
     type Machine = OnDisk<DiskLedger>;
 
     fn machine(&self) -> Self::Machine {
-        let opened = self.machine_on(&MemoryDisk::new());
-        opened.expect("a new disk has no faults")
+        self.machine_on(&MemoryDisk::new()).expect("a new disk has no faults")
     }
 
     fn machine_on(&self, disk: &MemoryDisk) -> Result<Self::Machine, StoreError> {

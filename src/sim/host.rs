@@ -235,8 +235,8 @@ impl<S: StateMachine> Host<S> {
         let inbox: Arc<Inbox> = Arc::default();
         let medium = Memory::stepped(&self.disk, log_sink(&inbox));
         let stepper = medium.stepper();
-        let log = LogStorage::open_checked(medium, identity(id), self.limits.log_options());
-        let log = log.map_err(StartFailure::Log)?;
+        let log =
+            LogStorage::open_checked(medium, identity(id), self.limits.log_options()).map_err(StartFailure::Log)?;
         let mut state = ReplicaState::with_limits(machine, SESSION_LIMITS);
         let restored = restore_replica(&log, &mut state, identity(id), self.knows_level);
         let restored = restored
@@ -532,8 +532,7 @@ impl<S: StateMachine> Process<S> {
     /// Whether the applier's oldest job handles the whole state.
     pub(crate) fn has_large_work(&self) -> bool {
         let jobs = lock(&self.jobs);
-        let next = jobs.front();
-        next.is_some_and(|job| matches!(job, ApplyJob::Freeze(_) | ApplyJob::Sync | ApplyJob::Restore(_)))
+        jobs.front().is_some_and(|job| matches!(job, ApplyJob::Freeze(_) | ApplyJob::Sync | ApplyJob::Restore(_)))
     }
 
     /// Queued snapshots to write and to remove.

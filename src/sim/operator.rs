@@ -79,10 +79,8 @@ impl<W: Workload> World<W> {
     /// Whether the leader has a change to finish. A configuration in the log of a node outside of the
     /// cluster, from a change that was lost with its leader, does not count.
     pub(crate) fn change_to_finish(&self, committed: LogIndex, current: &Configuration) -> bool {
-        let belongs = |host: &Host<W::Machine>| {
-            let replica = host.replica();
-            replica.is_some_and(|who| current.members().any(|one| one.replica == who))
-        };
+        let belongs =
+            |host: &Host<W::Machine>| host.replica().is_some_and(|who| current.members().any(|one| one.replica == who));
         let mut beyond = self.hosts.iter().filter(|host| host.configured > committed);
         let mut processes = self.hosts.iter().filter_map(|host| host.process.as_deref());
         let is_held = processes.any(|process| process.driver.holds_change());
@@ -125,8 +123,7 @@ impl<W: Workload> World<W> {
     /// Whether the remaining voters have an intact majority without this one.
     fn can_spare(&self, current: &Configuration, node: NodeId) -> bool {
         let is_it = |who: &ReplicaId| who.node == node;
-        let voters = current.incoming.iter().map(|one| one.replica);
-        let (gone, stay): (Vec<_>, Vec<_>) = voters.partition(is_it);
+        let (gone, stay): (Vec<_>, Vec<_>) = current.incoming.iter().map(|one| one.replica).partition(is_it);
         let sound = stay.iter().filter(|who| self.is_intact(**who)).count();
         let before = sound + gone.iter().filter(|who| self.is_intact(**who)).count();
         let enough = |sound: usize, of: usize| sound > of / 2;
@@ -199,10 +196,8 @@ impl<W: Workload> World<W> {
     pub(crate) fn stopped_at(&self) -> Option<LogIndex> {
         let processes = self.hosts.iter().filter_map(|host| host.process.as_deref());
         let committed = self.invariants.committed_configuration();
-        let is_member = |who| {
-            let committed = committed.as_ref();
-            committed.is_none_or(|(_, all)| all.members().any(|member| member.replica == who))
-        };
+        let is_member =
+            |who| committed.as_ref().is_none_or(|(_, all)| all.members().any(|member| member.replica == who));
         processes
             .filter(|process| is_member(process.me))
             .filter_map(|process| process.driver.core().quarantined())
@@ -258,10 +253,9 @@ impl<W: Workload> World<W> {
             let core = host.process.as_deref().map(|process| process.driver.core());
             core.is_some_and(|core| core.packed_support() >= level)
         };
-        configuration.members().all(|member| {
-            let mut hosts = self.hosts.iter();
-            hosts.any(|host| host.replica() == Some(member.replica) && knows(host))
-        })
+        configuration
+            .members()
+            .all(|member| self.hosts.iter().any(|host| host.replica() == Some(member.replica) && knows(host)))
     }
 }
 

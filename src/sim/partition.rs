@@ -34,8 +34,7 @@ impl<W: Workload> World<W> {
 
     fn leaders_configuration(&self) -> Option<&Configuration> {
         let host = &self.hosts[self.leader()? as usize - 1];
-        let configuration = host.process.as_deref()?.driver.core().configuration();
-        configuration.map(AsRef::as_ref)
+        host.process.as_deref()?.driver.core().configuration().map(AsRef::as_ref)
     }
 
     /// One side of the partition, by the leader's latest configuration, committed or not.
@@ -54,8 +53,7 @@ impl<W: Workload> World<W> {
         let before = numbers(&configuration.outgoing);
         let learners = numbers(&configuration.learners);
         let without = |one: &[NodeId], other: &[NodeId]| -> Vec<NodeId> {
-            let left = one.iter().filter(|node| !other.contains(node));
-            left.copied().collect()
+            one.iter().filter(|node| !other.contains(node)).copied().collect()
         };
         let mut side = match strike.fault {
             FaultKind::SplitLearners => without(&learners, &voters),

@@ -430,8 +430,7 @@ fn slow(random: &mut Random, most: Micros) -> Range<Micros> {
 }
 
 fn strikes(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike> {
-    let kinds = FaultKind::ALL.iter().copied();
-    let kinds = kinds.filter(|kind| *kind >= FaultKind::Cut && !DRAWN_APART.contains(kind));
+    let kinds = FaultKind::ALL.iter().copied().filter(|kind| *kind >= FaultKind::Cut && !DRAWN_APART.contains(kind));
     let kinds: Vec<_> = kinds.filter(|_| random.chance(500)).collect();
     let pace = random.pick(&PACES).unwrap_or(150_000);
     let mut strikes = Vec::new();
@@ -551,8 +550,7 @@ impl FromStr for Plan {
         };
         for (line, text) in (1..).zip(text.lines()) {
             let words: Vec<_> = text.split_whitespace().collect();
-            let read = plan.read(&words);
-            read.map_err(|why| ScriptError { line, why })?;
+            plan.read(&words).map_err(|why| ScriptError { line, why })?;
         }
         let why = if !(1..=9).contains(&plan.nodes) {
             "`nodes` must be from 1 to 9"
@@ -590,12 +588,10 @@ impl Plan {
                 return Ok(());
             }
         }
-        let mut ranges = ranges(&mut self.rates).into_iter();
-        let Some((_, range)) = ranges.find(|(known, _)| *known == name) else {
+        let Some((_, range)) = ranges(&mut self.rates).into_iter().find(|(known, _)| *known == name) else {
             return Err(format!("unknown name `{name}`"));
         };
-        let bounds = value.split_once("..");
-        let (start, end) = bounds.ok_or_else(|| format!("`{value}` is not a range"))?;
+        let (start, end) = value.split_once("..").ok_or_else(|| format!("`{value}` is not a range"))?;
         *range = number(start)?..number(end)?;
         Ok(())
     }

@@ -82,8 +82,7 @@ impl Failure {
         if let Some(name) = prefixes.find(|word| is_name(word)) {
             return name.to_owned();
         }
-        let words = self.what.split_whitespace();
-        let plain = words.filter(|word| word.bytes().all(|byte| byte.is_ascii_alphabetic()));
+        let plain = self.what.split_whitespace().filter(|word| word.bytes().all(|byte| byte.is_ascii_alphabetic()));
         plain.take(4).collect::<Vec<_>>().join(" ")
     }
 }

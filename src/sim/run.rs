@@ -121,8 +121,7 @@ impl<W: Workload> World<W> {
                 return true;
             };
             let votes = |host: &Host<W::Machine>| {
-                let replica = host.replica();
-                host.is_diverged() && replica.is_some_and(|who| configuration.is_voter(who))
+                host.is_diverged() && host.replica().is_some_and(|who| configuration.is_voter(who))
             };
             !world.hosts.iter().any(votes)
         };
@@ -207,8 +206,7 @@ impl<W: Workload> World<W> {
         for lost in self.kept_down.clone() {
             let give_up = self.now + LIVENESS_TIMEOUT;
             let is_member = |world: &Self| {
-                let configuration = world.invariants.committed_configuration();
-                configuration.is_some_and(|(_, members)| members.member(lost).is_some())
+                world.invariants.committed_configuration().is_some_and(|(_, members)| members.member(lost).is_some())
             };
             while is_member(self) {
                 if self.now > give_up {
@@ -345,8 +343,7 @@ impl<W: Workload> World<W> {
             return false;
         };
         let belongs = |host: &&Host<W::Machine>| {
-            let replica = host.replica();
-            replica.is_some_and(|who| configuration.members().any(|one| one.replica == who))
+            host.replica().is_some_and(|who| configuration.members().any(|one| one.replica == who))
         };
         let waiting = self.clients.waiting() + self.clients.sessions.waiting();
         waiting == 0 && self.hosts.iter().filter(belongs).all(equal)

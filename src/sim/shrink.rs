@@ -81,8 +81,7 @@ impl<W: Workload + Clone> Shrinker<'_, W> {
 
     fn keep_strikes(&mut self, keep: impl Fn(usize) -> bool) -> bool {
         self.try_change(|plan| {
-            let strikes = plan.strikes.iter().enumerate();
-            let kept = strikes.filter(|(nth, _)| keep(*nth));
+            let kept = plan.strikes.iter().enumerate().filter(|(nth, _)| keep(*nth));
             plan.strikes = kept.map(|(_, strike)| *strike).collect::<Vec<Strike>>();
         })
     }

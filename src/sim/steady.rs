@@ -59,8 +59,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         for id in 1..=nodes {
             let inbox: Arc<Inbox> = Arc::default();
             let medium = medium(id, log_sink(&inbox));
-            let log = LogStorage::open(medium, identity(id), options.clone());
-            let log = log.map_err(|error| error.to_string())?;
+            let log = LogStorage::open(medium, identity(id), options.clone()).map_err(|error| error.to_string())?;
             let plug_in = |me, facts: &LocalFacts, sink| hub.attach(me, facts.clone(), sink);
             let setup = (id, nodes, cluster.now);
             // None is due.
@@ -90,8 +89,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             let payload = encode::<S>(None, command).map_err(|error| error.to_string())?;
             let deadline = self.now + TIMEOUT;
             let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
-            let inbox = &self.nodes[self.leader].node.context.inbox;
-            inbox.propose(proposal);
+            self.nodes[self.leader].node.context.inbox.propose(proposal);
             answers.push(answer);
         }
         let mut responses = Vec::with_capacity(commands.len());
@@ -170,11 +168,9 @@ mod tests {
         let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let disks = [(); 3].map(|()| MemoryDisk::new());
         let medium = |node: NodeId, sink| Memory::new(&disks[node as usize - 1], sink);
-        let cluster = SteadyCluster::start(3, &options, RouterStateMachine::new, medium);
-        let mut cluster = cluster.expect("a leader");
+        let mut cluster = SteadyCluster::start(3, &options, RouterStateMachine::new, medium).expect("a leader");
         for round in 2..=4 {
-            let commands = (0..100).map(|nth| RouterCommand::sized(round * 100 + nth, 100, 128));
-            let commands: Vec<_> = commands.collect();
+            let commands: Vec<_> = (0..100).map(|nth| RouterCommand::sized(round * 100 + nth, 100, 128)).collect();
             let responses = cluster.commit(&commands).expect("committed");
             let applied = |outcome: &Outcome| matches!(outcome, Outcome::Applied(_));
             assert_eq!(responses.len(), 100);

@@ -143,17 +143,12 @@ fn a_plan_parses_back_from_its_script() {
 #[test]
 fn a_wrong_script_is_refused_with_line_and_reason() {
     let script = Plan::draw(&options(1)).to_string();
-    let damaged = |from: &str, to: &str| {
-        let error = script.replacen(from, to, 1).parse::<Plan>();
-        error.expect_err("it is wrong").to_string()
-    };
+    let damaged =
+        |from: &str, to: &str| script.replacen(from, to, 1).parse::<Plan>().expect_err("it is wrong").to_string();
     assert_eq!(damaged("seed 1", "seed one"), "line 1: `one` is not a number");
     assert_eq!(damaged("nodes", "knots"), "line 2: unknown name `knots`");
     assert!(damaged("latency", "# latency").contains("are required"));
-    let tail = |line: &str| {
-        let error = format!("{script}{line}").parse::<Plan>();
-        error.expect_err("the last line is wrong").why
-    };
+    let tail = |line: &str| format!("{script}{line}").parse::<Plan>().expect_err("the last line is wrong").why;
     assert_eq!(tail("at 5 hail 1 other 1 for 1 draw 1"), "unknown fault `hail`");
     assert!(tail("at 5 kill").contains("a fault is"));
     assert!(tail("what is this").contains("unknown line"));

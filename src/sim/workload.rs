@@ -282,8 +282,7 @@ impl StateMachine for Registers {
 
     fn decode(payload: &[u8]) -> Result<RegisterCommand, CommandError> {
         let bad = |why: &str| CommandError { field: "command".to_owned(), why: why.to_owned() };
-        let words = payload.first_chunk::<40>();
-        let words = words.ok_or_else(|| bad("shorter than 40 bytes"))?;
+        let words = payload.first_chunk::<40>().ok_or_else(|| bad("shorter than 40 bytes"))?;
         let (words, _) = words.as_chunks::<8>();
         let [id, key, kind, new, expected] = *words else {
             return Err(bad("shorter than 40 bytes"));

@@ -167,8 +167,7 @@ impl<W: Workload> World<W> {
     /// The leader of the highest term.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let leads = |host: &Host<W::Machine>| Some((host.leads()?, host.node));
-        let leader = self.hosts.iter().filter_map(leads).max();
-        leader.map(|(_, node)| node)
+        self.hosts.iter().filter_map(leads).max().map(|(_, node)| node)
     }
 
     pub(crate) fn process(&mut self, at: At) -> Option<&mut Process<W::Machine>> {

@@ -295,8 +295,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// Stops a node as `kill -9` does: it sends nothing more, transfers no leadership, and leaves its log as after
     /// a crash. A store on disk is dropped without a sync, so it keeps whatever it keeps when it is dropped.
     pub async fn kill(&mut self, id: NodeId) {
-        let node = self.host(id).node;
-        let node = node.unwrap_or_else(|| panic!("node {id} was killed; restart it first"));
+        let node = self.host(id).node.unwrap_or_else(|| panic!("node {id} was killed; restart it first"));
         self.hub.isolate(id, true);
         node.kill();
         node.shutdown().await;
@@ -350,11 +349,9 @@ impl<S: StateMachine> TestCluster<S> {
             if committed.is_some_and(|(_, members)| members.is_voter(me) && members.outgoing.is_empty()) {
                 return node;
             }
-            let mut waiting = leader.waiting_nodes().into_iter();
-            if let Some(member) = waiting.find(|member| member.replica == me) {
+            if let Some(member) = leader.waiting_nodes().into_iter().find(|member| member.replica == me) {
                 let changes = vec![Change::AddVoter(member)];
-                let changed = leader.change_members(changes, ChangeOptions::default());
-                refusal = changed.await.err();
+                refusal = leader.change_members(changes, ChangeOptions::default()).await.err();
             }
             assert!(begun.elapsed() < TIMEOUT, "node {id} has not become a voter (last error: {refusal:?}): {self:#?}");
             tokio::time::sleep(POLL).await;
@@ -385,8 +382,7 @@ impl<S: StateMachine> TestCluster<S> {
             for node in self.settled().await.iter().filter_map(typed::<S>) {
                 let cut = node.freeze().await.expect("the state machine runs");
                 let mut hash = Xxh3::new();
-                let written = cut.frozen.write(&mut hash);
-                written.expect("the snapshot can be written");
+                cut.frozen.write(&mut hash).expect("the snapshot can be written");
                 indexes.push(cut.id.index);
                 hashes.push((node.id(), hash.digest128()));
             }
@@ -410,8 +406,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     #[track_caller]
     fn host(&self, id: NodeId) -> Host {
-        let host = self.hosts.all().remove(&id);
-        host.unwrap_or_else(|| panic!("the cluster has no node {id}"))
+        self.hosts.all().remove(&id).unwrap_or_else(|| panic!("the cluster has no node {id}"))
     }
 
     async fn launch(&mut self, id: NodeId) -> Result<RaftNode<S>, StartError> {
@@ -429,16 +424,14 @@ impl<S: StateMachine> TestCluster<S> {
         let settings = self.settings(id);
         let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));
-        let started = builder.start_in_memory(replica, settings, disk, hub);
-        let node = started.await?.into_typed();
+        let node = builder.start_in_memory(replica, settings, disk, hub).await?.into_typed();
         self.hosts.set(id, Some(Arc::new(node.clone())));
         Ok(node)
     }
 
     /// The directory, the credentials and the addresses are never used.
     fn settings(&self, id: NodeId) -> Cluster {
-        let credentials = Credentials::from_secret(&self.secret, "test", id);
-        let credentials = credentials.expect("the name and the ID are valid");
+        let credentials = Credentials::from_secret(&self.secret, "test", id).expect("the name and the ID are valid");
         let listen = ([127, 0, 0, 1], 0).into();
         let address = |id| format!("node-{id}:1");
         let others = (1..=self.founders).map(|id| (id, address(id)));

@@ -14,8 +14,7 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 /// Runs an example on a cluster of `nodes` voters.
 pub fn on_cluster(nodes: u64, example: impl AsyncFnOnce(&mut TestCluster<Map>) -> Outcome) {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().build().expect("a runtime starts");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");
     runtime.block_on(async {
         let mut cluster = TestCluster::start(nodes, |_| Map::default()).await;
         example(&mut cluster).await.expect("the example succeeds");

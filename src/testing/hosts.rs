@@ -46,8 +46,7 @@ impl<S: StateMachine> AnyNode for RaftNode<S> {
 
     fn digest(&self) -> Call<'_, (LogIndex, u128)> {
         Box::pin(async {
-            let state = self.applied_within(TIMEOUT).await;
-            let state = state.expect("the state machine runs");
+            let state = self.applied_within(TIMEOUT).await.expect("the state machine runs");
             (state.id.index, state.digest)
         })
     }
@@ -119,8 +118,7 @@ impl Hosts {
 
     /// The nodes that are running, ordered by ID.
     pub(super) fn running(&self) -> Vec<Arc<dyn AnyNode>> {
-        let started = self.all().into_values().filter_map(|host| host.node);
-        started.filter(|node| !node.status().stopping).collect()
+        self.all().into_values().filter_map(|host| host.node).filter(|node| !node.status().stopping).collect()
     }
 }
 

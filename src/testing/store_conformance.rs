@@ -58,8 +58,7 @@ fn directory() -> ScratchDir {
 }
 
 fn records<D: DiskStateMachine>(store: &mut OnDisk<D>) -> Checked<Records> {
-    let records = Rule::Records.works("records", store.records())?;
-    Ok(records.into_iter().collect())
+    Ok(Rule::Records.works("records", store.records())?.into_iter().collect())
 }
 
 /// Records as a node has them: one that is empty, and one with a large key.
@@ -68,8 +67,7 @@ fn some_records(value: &[u8]) -> Records {
 }
 
 fn put(records: Records) -> Vec<RecordChange> {
-    let changes = records.into_iter().map(|(key, value)| (key, Some(value)));
-    changes.collect()
+    records.into_iter().map(|(key, value)| (key, Some(value))).collect()
 }
 
 impl<D, T> StoreCheck<'_, D, T>
@@ -92,8 +90,7 @@ where
     ) -> Result<Vec<D::Response>, StoreError> {
         let payloads = &self.reference.payloads;
         let changes = &mut Changes::disabled();
-        let responses = commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes));
-        responses.collect()
+        commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes)).collect()
     }
 
     /// Applies these commands and changes of records in one transaction.

@@ -71,8 +71,7 @@ impl<S: StateMachine> Watched<S> {
     /// Scans as watchers do: below a prefix, and in parts.
     pub(super) fn check_scans(&self) -> Checked {
         let keys = |prefix: &str, after: Option<&str>, limit| -> Checked<Vec<String>> {
-            let records = scan(&self.machine, prefix, after, limit)?;
-            Ok(records.into_iter().map(|(key, _)| key).collect())
+            Ok(scan(&self.machine, prefix, after, limit)?.into_iter().map(|(key, _)| key).collect())
         };
         let some = self.copy.keys().step_by(self.copy.len() / KEYS + 1);
         let parents = some.clone().filter_map(|key| Some(&key[..=key.rfind('/')?]));

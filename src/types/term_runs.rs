@@ -148,8 +148,7 @@ mod tests {
             let mut log = log(&terms);
             log.compact(LogId::new(terms[start as usize - 1], start));
             for index in 1..=12 {
-                let expected = terms.get(index as usize - 1).copied();
-                let expected = expected.filter(|_| index >= start);
+                let expected = terms.get(index as usize - 1).copied().filter(|_| index >= start);
                 assert_eq!(log.term_at(index), expected, "start {start}, index {index}");
             }
             assert_eq!(log.last(), LogId::new(6, 10));

@@ -113,16 +113,14 @@ fn run_seeds(options: &Options) -> ExitCode {
         totals: Mutex::default(),
     };
     std::thread::scope(|scope| {
-        let threads = 0..options.threads.max(1);
-        let threads: Vec<_> = threads.map(|_| scope.spawn(|| worker.work())).collect();
+        let threads: Vec<_> = (0..options.threads.max(1)).map(|_| scope.spawn(|| worker.work())).collect();
         while !threads.iter().all(|thread| thread.is_finished()) {
             worker.look_for_hangs();
             std::thread::sleep(Duration::from_millis(50));
         }
     });
     let took = worker.began.elapsed();
-    let totals = worker.totals.into_inner();
-    let totals = totals.unwrap_or_else(|poisoned| poisoned.into_inner());
+    let totals = worker.totals.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
     totals.summary(options.machine, options.require_coverage, took)
 }
 

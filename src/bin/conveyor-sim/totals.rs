@@ -110,8 +110,7 @@ impl Totals {
 }
 
 fn faults(counts: &FaultCounts) -> String {
-    let all = FaultKind::ALL.iter();
-    let each: Vec<_> = all.map(|fault| format!("{} {}", fault.name(), counts.of(*fault))).collect();
+    let each: Vec<_> = FaultKind::ALL.iter().map(|fault| format!("{} {}", fault.name(), counts.of(*fault))).collect();
     each.join(", ")
 }
 

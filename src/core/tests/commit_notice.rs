@@ -11,8 +11,7 @@ fn heartbeats_after(one: &mut Script, wait: Micros) -> Vec<(NodeId, LogIndex)> {
     one.out.clear();
     one.now += wait;
     one.feed(Input::Tick);
-    let sends = one.sends().into_iter();
-    let heartbeats = sends.filter_map(|(to, message, _)| match message {
+    let heartbeats = one.sends().into_iter().filter_map(|(to, message, _)| match message {
         Message::Heartbeat(heartbeat) => Some((to, heartbeat.commit)),
         _ => None,
     });

@@ -18,8 +18,7 @@ fn leading() -> Script {
 
 /// The voter that was last told to campaign, while the transfer lasts.
 fn target(one: &Script) -> Option<NodeId> {
-    let mut sends = one.sends().into_iter();
-    let told = sends.rfind(|(_, message, _)| matches!(message, Message::TimeoutNow(_)));
+    let told = one.sends().into_iter().rfind(|(_, message, _)| matches!(message, Message::TimeoutNow(_)));
     told.filter(|_| one.core.is_transferring()).map(|(to, ..)| to)
 }
 

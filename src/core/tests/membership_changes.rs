@@ -27,8 +27,7 @@ pub(super) fn nodes(members: &[MemberInfo]) -> Vec<NodeId> {
 
 impl Script {
     pub(super) fn change(&mut self, changes: Vec<Change>) {
-        let expected = None;
-        self.feed(Input::Change { expected, changes });
+        self.feed(Input::Change { expected: None, changes });
         self.settle();
     }
 

@@ -35,8 +35,7 @@ impl Script {
     fn skip(&mut self, index: u64) -> Option<ChangeError> {
         self.out.clear();
         let changes = vec![Change::Skip(index)];
-        let expected = None;
-        self.feed(Input::Change { expected, changes });
+        self.feed(Input::Change { expected: None, changes });
         let events = self.events();
         let refused = events.iter().find_map(|event| match event {
             Event::ChangeRefused { why } => Some(*why),

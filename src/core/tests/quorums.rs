@@ -246,9 +246,7 @@ fn a_skip_needs_a_quorum_that_has_stopped() {
 
 /// The receivers of the messages that are `wanted`.
 fn receivers(one: &Script, wanted: fn(&Message) -> bool) -> Vec<NodeId> {
-    let sends = one.sends().into_iter();
-    let sends = sends.filter(|(_, message, _)| wanted(message));
-    sends.map(|(to, _, _)| to).collect()
+    one.sends().into_iter().filter(|(_, message, _)| wanted(message)).map(|(to, _, _)| to).collect()
 }
 
 #[test]

@@ -52,8 +52,7 @@ fn figure_8_with_every_order_of_leaders() {
     // S1 led term 2 and left entry 2 on S2; S5 led term 3 and left another entry 2 on itself.
     for seed in 0..30 {
         let logs: [&[Term]; 5] = [&[1, 2], &[1, 2], &[1], &[1], &[1, 3]];
-        let images = logs.map(|terms| image(5, terms, 3));
-        let mut cores = Cores::with_images(seed, images.to_vec());
+        let mut cores = Cores::with_images(seed, logs.map(|terms| image(5, terms, 3)).to_vec());
         for _ in 0..6 {
             let node = cores.rng.between(1, 6);
             if cores.is_up(node) {
@@ -366,8 +365,7 @@ fn a_leader_that_contradicts_the_committed_stops_this_replica() {
     assert!(one.core.failed());
     assert_eq!(one.terms(), [1, 2], "nothing is dropped");
     assert_says_to_keep_the_directory(&one.events());
-    let acks = one.sends().into_iter();
-    assert_eq!(acks.filter(|sent| matches!(sent.1, Message::AppendAck(_))).count(), 0);
+    assert_eq!(one.sends().into_iter().filter(|sent| matches!(sent.1, Message::AppendAck(_))).count(), 0);
     one.append(3, 3, LogId::new(1, 1), &[], 2);
     assert!(one.sends().is_empty(), "it promises nothing any more");
     assert_eq!(one.core.deadline(), u64::MAX, "and wants no tick");

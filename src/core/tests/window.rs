@@ -162,10 +162,7 @@ fn the_limits_hold_however_long_answers_take() {
 /// The checks for leaks rest on this list.
 #[test]
 fn what_a_leader_has_under_way_is_in_use_until_it_is_answered() {
-    let used = |one: &Script| {
-        let all = one.core.in_use().into_iter();
-        all.filter(|(_, count)| *count > 0).collect::<Vec<_>>()
-    };
+    let used = |one: &Script| one.core.in_use().into_iter().filter(|(_, count)| *count > 0).collect::<Vec<_>>();
     let mut one = Script::leading();
     one.acked(2);
     let waiting = [("unacknowledged appends", 1), ("unacknowledged entry bytes", 100)];

@@ -14,8 +14,7 @@ pub(super) fn check(
     reads: &[LocalRead],
     position: impl Fn(u64) -> Option<u64>,
 ) -> Result<(), String> {
-    let operations = history.operations.iter();
-    let positions: Vec<_> = operations.map(|one| position(one.id)).collect();
+    let positions: Vec<_> = history.operations.iter().map(|one| position(one.id)).collect();
     check_real_time(history, &positions)?;
     replay(history, reads, &positions)
 }

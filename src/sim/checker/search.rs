@@ -27,8 +27,7 @@ impl fmt::Display for Counterexample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let skipped = self.0.len().saturating_sub(PRINTED);
         write!(f, "nothing explains the last answer after {skipped} more:")?;
-        let mut last = self.0.iter().skip(skipped);
-        last.try_for_each(|one| write!(f, "\n{one}"))
+        self.0.iter().skip(skipped).try_for_each(|one| write!(f, "\n{one}"))
     }
 }
 
@@ -197,8 +196,7 @@ impl Search {
     /// Operations of unknown outcome are tried last, and only where they change the value.
     fn unknown(&self, value: u64, without: Option<u64>, before: usize) -> Vec<Step> {
         let unknown = self.operations.iter().enumerate().skip(self.answered);
-        let begun = unknown.take_while(|(_, one)| one.invoked < before);
-        let open = begun.filter(|(nth, _)| !self.is_done(*nth));
+        let open = unknown.take_while(|(_, one)| one.invoked < before).filter(|(nth, _)| !self.is_done(*nth));
         let steps = open.filter_map(|(nth, one)| {
             let (next, _) = one.action.apply(value);
             let skipped = without.map(|value| one.action.apply(value).0);

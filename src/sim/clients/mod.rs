@@ -238,8 +238,7 @@ impl<W: Workload> Clients<W> {
             let is_its = |one: &&Pending<W>| one.client == *client && one.operation.is_some();
             self.pending.iter().filter(is_its).count() < MAX_PENDING
         };
-        let mut clients = (0..CLIENTS).map(|nth| (drawn + nth) % CLIENTS);
-        let client = clients.find(has_room)?;
+        let client = (0..CLIENTS).map(|nth| (drawn + nth) % CLIENTS).find(has_room)?;
         self.proposed += 1;
         let command = workload.command(self.proposed, &mut self.random);
         Some((client, command))

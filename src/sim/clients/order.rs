@@ -54,8 +54,7 @@ impl Order {
 
     /// The timeout of the next command.
     pub(super) fn timeout(&mut self, usual: Micros) -> Micros {
-        let drawn = self.random.as_mut().and_then(|random| random.pick(&TIMEOUTS));
-        drawn.unwrap_or(usual)
+        self.random.as_mut().and_then(|random| random.pick(&TIMEOUTS)).unwrap_or(usual)
     }
 
     /// Chooses the interface of a command without a session.
@@ -71,8 +70,7 @@ impl Order {
                     if random.chance(200) {
                         self.pipelines.remove(&(at, nth));
                     }
-                    let pipeline = self.pipelines.entry((at, nth));
-                    let (first, stream) = pipeline.or_insert_with(|| (id, Arc::default()));
+                    let (first, stream) = self.pipelines.entry((at, nth)).or_insert_with(|| (id, Arc::default()));
                     proposal.position = Some(StreamPosition::next_of(stream));
                     Proposer::Pipeline(*first)
                 }

@@ -224,8 +224,7 @@ impl<W: Workload> Clients<W> {
         let id = sessions.next_id;
         let command = workload.command(id, random);
         let mut bytes = Vec::new();
-        let encoded = W::Machine::encode(&command, &mut bytes);
-        encoded.map_err(|error| format!("the workload's command {id}: {error}"))?;
+        W::Machine::encode(&command, &mut bytes).map_err(|error| format!("the workload's command {id}: {error}"))?;
         invariants.propose(id, &bytes)?;
         let observed = workload.observes(&command);
         let who = FIRST_CLIENT + nth as u64;
@@ -273,8 +272,7 @@ impl<W: Workload> Clients<W> {
     ) -> Result<(), String> {
         let session = one.session;
         let seq = one.seq;
-        let mut clients = self.sessions.clients.iter_mut();
-        let Some(client) = clients.find(|client| client.session == Some(session)) else {
+        let Some(client) = self.sessions.clients.iter_mut().find(|client| client.session == Some(session)) else {
             // The client has left the session.
             return Ok(());
         };

@@ -180,8 +180,7 @@ pub(crate) fn start_with_store<S: StateMachine>(
 ) -> Result<(LogIndex, u128), String> {
     let log = without(disk, node, limits, removed)?;
     let mut state = ReplicaState::new(store);
-    let restored = restore_replica(&log, &mut state, identity(node), u32::MAX);
-    let restored = restored.map_err(|why| why.to_string())?;
+    let restored = restore_replica(&log, &mut state, identity(node), u32::MAX).map_err(|why| why.to_string())?;
     Ok((restored.applied.0.index, state.digest()))
 }
 

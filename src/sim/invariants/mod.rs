@@ -307,8 +307,7 @@ impl Invariants {
         at: LogIndex,
         configuration: &Arc<Configuration>,
     ) -> Result<(), String> {
-        let known = self.configured.entry(at);
-        let known = known.or_insert_with(|| Arc::clone(configuration));
+        let known = self.configured.entry(at).or_insert_with(|| Arc::clone(configuration));
         check(known == configuration, || format!("snapshot_integrity: {who} has another configuration at {at}"))
     }
 
@@ -337,8 +336,7 @@ impl Invariants {
         check(term == Some(start.term), || {
             format!("snapshot_integrity: a log begins after {start}, which is not committed")
         })?;
-        let front = self.committed.iter().take(start.index as usize);
-        Ok(front.map(|entry| entry.item).collect())
+        Ok(self.committed.iter().take(start.index as usize).map(|entry| entry.item).collect())
     }
 
     /// `committed_immutable`, for an entry that a node commits.
@@ -459,8 +457,7 @@ impl Invariants {
     /// How many committed commands took effect up to entry `at`.
     pub(crate) fn position_at(&self, at: LogIndex) -> u64 {
         let last = (at as usize).min(self.committed.len()).checked_sub(1);
-        let last = last.and_then(|nth| self.committed.get(nth));
-        last.map_or(0, |entry| entry.position)
+        last.and_then(|nth| self.committed.get(nth)).map_or(0, |entry| entry.position)
     }
 
     /// `client_answers`, for an answered command. Returns its position among the commands.
@@ -479,8 +476,7 @@ impl Invariants {
 
     /// `client_answers`, for a command whose client was told that it will never be applied.
     pub(crate) fn refuse(&mut self, id: u64, why: String) -> Result<(), String> {
-        let position = self.positions.get(&id);
-        check(position.is_none(), || {
+        check(!self.positions.contains_key(&id), || {
             format!("client_answers: command {id} is committed and its client was told: {why}")
         })?;
         self.refused.insert(id, why);

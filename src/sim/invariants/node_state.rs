@@ -52,8 +52,7 @@ impl<W: Workload> World<W> {
     fn check_verified(&self, host: &Host<W::Machine>, core: &RaftCore) -> Result<(), String> {
         let leads = |other: &&Host<W::Machine>| other.leads() == Some(core.term());
         let leader = self.hosts.iter().find(leads);
-        let chains = leader.and_then(|leader| leader.process.as_deref());
-        let chains = chains.zip(host.process.as_deref());
+        let chains = leader.and_then(|leader| leader.process.as_deref()).zip(host.process.as_deref());
         let Some((leader, follower)) = chains.filter(|_| !core.is_leader()) else {
             return Ok(());
         };
@@ -102,8 +101,7 @@ impl<W: Workload> World<W> {
 
     /// The host of a replica, if none of its promises may be lost.
     fn intact_peer(&self, who: ReplicaId) -> Option<&Host<W::Machine>> {
-        let mut hosts = self.hosts.iter();
-        hosts.find(|host| host.replica() == Some(who) && !host.is_damaged())
+        self.hosts.iter().find(|host| host.replica() == Some(who) && !host.is_damaged())
     }
 }
 
@@ -134,8 +132,7 @@ pub(crate) fn dials_members(core: &RaftCore, nodes: NodeId, dialled: &[PeerAddre
             listed.eq(dialled.iter().map(|peer| peer.node))
         }
         Some(configuration) => {
-            let others = configuration.members().map(|member| member.replica.node);
-            let mut others = others.filter(|node| *node != me.node);
+            let mut others = configuration.members().map(|member| member.replica.node).filter(|node| *node != me.node);
             let times = |node| dialled.iter().filter(|peer| peer.node == node).count();
             others.all(|node| times(node) == 1)
                 && dialled.iter().all(|peer| peer.node != me.node && names(configuration, peer))
@@ -151,8 +148,7 @@ pub(crate) fn dials_members(core: &RaftCore, nodes: NodeId, dialled: &[PeerAddre
 
 fn names(configuration: &Configuration, peer: &PeerAddress) -> bool {
     let newest_first = [&configuration.learners, &configuration.incoming, &configuration.outgoing];
-    let mut members = newest_first.into_iter().flatten();
-    let member = members.find(|member| member.replica.node == peer.node);
+    let member = newest_first.into_iter().flatten().find(|member| member.replica.node == peer.node);
     member.is_some_and(|member| {
         Some(member.replica.incarnation) == peer.incarnation && member.peer_address == peer.address
     })
@@ -185,8 +181,7 @@ impl<W: Workload> World<W> {
     pub(crate) fn check_resources_returned(&mut self) -> Result<(), String> {
         let mut nodes: BTreeMap<NodeId, Resting> = BTreeMap::new();
         let rested = self.run(self.now + RELEASE_TIMEOUT, |world| {
-            let hosts = world.hosts.iter();
-            let processes = hosts.filter_map(|host| Some((host, host.process.as_deref()?)));
+            let processes = world.hosts.iter().filter_map(|host| Some((host, host.process.as_deref()?)));
             // A failed process keeps its state for the operator, as does a removed one whose state machine has stopped.
             let sound = processes
                 .filter(|(_, process)| process.failure().is_none() && process.driver.core().quarantined().is_none());

@@ -248,8 +248,7 @@ impl<W: Workload> World<W> {
         let load = process.driver.load();
         let core = process.driver.core();
         let nodes = core.configuration().into_iter().flat_map(|c| c.members());
-        let inflight = nodes.filter_map(|member| core.peer(member.replica.node));
-        let inflight = inflight.map(|peer| peer.inflight_bytes).max();
+        let inflight = nodes.filter_map(|member| core.peer(member.replica.node)).map(|peer| peer.inflight_bytes).max();
         let bounds = [
             ("uncommitted", load.uncommitted, limits::MAX_UNCOMMITTED),
             ("handed to the applier", load.backlog, load.most_backlog),

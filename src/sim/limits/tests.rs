@@ -139,8 +139,7 @@ fn seeds_with_large_commands_break_no_invariant() {
     for seed in by_tier(3, 0)..4 {
         let options = SimOptions { chaos_us: 3_000_000, truth_every: 97, ..SimOptions::new(seed) };
         let workload = Sizes::new(100, LARGE);
-        let run = simulate(workload.clone(), &options);
-        run.unwrap_or_else(|failure| panic!("{failure}"));
+        simulate(workload.clone(), &options).unwrap_or_else(|failure| panic!("{failure}"));
         assert!(workload.was_answered.load(Ordering::Relaxed), "seed {seed}");
     }
 }

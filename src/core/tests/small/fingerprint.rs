@@ -119,8 +119,7 @@ impl World {
                 let waits = |peer: &Peer| {
                     let oldest = peer.window.appends().next();
                     let awaited = oldest.is_some_and(|sent| sent.seq <= ack.seq);
-                    let late = peer.window.late();
-                    let late = late.is_some_and(|(first, last)| (first..=last).contains(&ack.seq));
+                    let late = peer.window.late().is_some_and(|(first, last)| (first..=last).contains(&ack.seq));
                     peer.data == Some(ack.epoch) && (awaited || late)
                 };
                 core.is_leader() && core.term() == ack.term && peer.is_some_and(waits)

@@ -25,8 +25,7 @@ impl World {
     /// The first term in which a leader can have been.
     fn first_term(&self) -> Term {
         let second = |start: &Start| start.terms.get(1).copied();
-        let terms = self.bounds.start.iter().filter_map(second);
-        terms.min().unwrap_or(FOUNDED.term + 1)
+        self.bounds.start.iter().filter_map(second).min().unwrap_or(FOUNDED.term + 1)
     }
 
     pub(super) fn commits(&mut self, at: usize, to: LogIndex) {
@@ -48,8 +47,7 @@ impl World {
 
     pub(super) fn became_durable(&mut self, at: usize, before: HardState) {
         let node = &self.nodes[at];
-        let checked = became_durable(node.id.node, before, node.disk.durable.hard);
-        checked.unwrap_or_else(|why| self.fail(why));
+        became_durable(node.id.node, before, node.disk.durable.hard).unwrap_or_else(|why| self.fail(why));
     }
 
     /// Checks a step of a node, `log_matching`, and what a core believes of disks.
@@ -102,6 +100,5 @@ fn majority_has(nodes: &[Rc<Node>], property: Property<'_>) -> bool {
 
 /// `log_matching`: where index and term are equal, all up to there is equal.
 fn matching(a: &Image, b: &Image) -> bool {
-    let mut pairs = a.items.iter().zip(&b.items);
-    pairs.all(|(a, b)| a.term != b.term || a.hash == b.hash)
+    a.items.iter().zip(&b.items).all(|(a, b)| a.term != b.term || a.hash == b.hash)
 }

@@ -180,8 +180,7 @@ impl World {
 
     fn give_up(&mut self, at: usize) {
         self.used.step_downs += 1;
-        let node = self.node_mut(at);
-        node.clock += HEARTBEAT + LONG;
+        self.node_mut(at).clock += HEARTBEAT + LONG;
         self.feed(at, Input::Tick, None);
         self.end_burst(at);
     }

@@ -274,8 +274,7 @@ impl Cores {
     pub(crate) fn next_at(&self) -> Micros {
         let queued = self.queue.first_key_value().map(|((at, _), _)| *at);
         let timer = self.next_timer().map(|(at, _)| at);
-        let next = [queued, timer].into_iter().flatten().min();
-        next.unwrap_or(Micros::MAX).max(self.now)
+        [queued, timer].into_iter().flatten().min().unwrap_or(Micros::MAX).max(self.now)
     }
 
     fn next_timer(&self) -> Option<(Micros, NodeId)> {

@@ -93,8 +93,7 @@ impl Cores {
     /// A running core knows of its disk exactly what a core that starts from that disk knows.
     pub(crate) fn check_against_restart(&self, node: NodeId) {
         let known = |core: &RaftCore| {
-            let indexes = core.log_start().index..=core.last().index;
-            let terms: Vec<_> = indexes.map(|index| core.term_at(index)).collect();
+            let terms: Vec<_> = (core.log_start().index..=core.last().index).map(|index| core.term_at(index)).collect();
             let log = (core.hard, core.genesis, core.last(), terms);
             let members = (core.configurations.clone(), core.others());
             (log, members, format!("{:?}", core.snapshots))

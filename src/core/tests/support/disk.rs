@@ -103,8 +103,7 @@ impl Image {
         }
         let last =
             self.items.last().map_or(LogId::default(), |item| LogId::new(item.term, self.items.len() as LogIndex));
-        let mut all = self.configurations.iter();
-        let in_force = all.rposition(|(index, _)| *index <= self.start.index);
+        let in_force = self.configurations.iter().rposition(|(index, _)| *index <= self.start.index);
         Recovered {
             hard_state: self.hard,
             told_election_timeout: 0,

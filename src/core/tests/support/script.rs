@@ -172,8 +172,7 @@ impl Script {
         self.time_out();
         let asked = self.last_request();
         self.tell(helper, Message::PreVoteReply(grant(helper, asked)));
-        let writes = self.writes();
-        writes.last().expect("the own vote is written").id
+        self.writes().last().expect("the own vote is written").id
     }
 
     /// Wins with the help of one voter.
@@ -231,9 +230,7 @@ impl Script {
             Message::PreVote(request) | Message::Vote(request) => Some(*request),
             _ => None,
         };
-        let sends = self.sends();
-        let last = sends.iter().rev().find_map(request);
-        last.expect("a vote was requested")
+        self.sends().iter().rev().find_map(request).expect("a vote was requested")
     }
 
     pub(crate) fn last_vote_reply(&self) -> (VoteReply, Option<WriteId>) {
@@ -252,8 +249,7 @@ impl Script {
 
     /// The log as terms.
     pub(crate) fn terms(&self) -> Vec<Term> {
-        let indexes = 1..=self.core.last().index;
-        indexes.filter_map(|at| self.core.term_at(at)).collect()
+        (1..=self.core.last().index).filter_map(|at| self.core.term_at(at)).collect()
     }
 }
 

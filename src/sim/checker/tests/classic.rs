@@ -170,8 +170,7 @@ fn keys_are_checked_one_by_one() {
 
 #[test]
 fn a_search_that_needs_more_steps_says_so() {
-    let writes = (0..12).map(|nth| write(nth + 1, nth, 100 + nth));
-    let mut all: Vec<_> = writes.collect();
+    let mut all: Vec<_> = (0..12).map(|nth| write(nth + 1, nth, 100 + nth)).collect();
     all.push(read(99, 200, 201));
     assert_eq!(searched(&all), Verdict::TooLong);
 }

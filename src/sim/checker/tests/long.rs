@@ -70,8 +70,7 @@ fn action(id: u64, random: &mut Random) -> Action {
 
 impl Long {
     fn verdicts(&self) -> Vec<Verdict> {
-        let keys = self.history.by_key();
-        keys.values().map(|all| search(all, STEPS)).collect()
+        self.history.by_key().values().map(|all| search(all, STEPS)).collect()
     }
 
     fn replayed(&self) -> Result<(), String> {
@@ -82,8 +81,7 @@ impl Long {
     #[track_caller]
     fn is_wrong(&self, what: &str) {
         let wrong = |verdict: &Verdict| matches!(verdict, Verdict::Violation(_));
-        let verdicts = self.verdicts();
-        let found = verdicts.iter().filter(|one| wrong(one)).count();
+        let found = self.verdicts().iter().filter(|one| wrong(one)).count();
         assert_eq!(found, 1, "{what}");
         assert!(self.replayed().is_err(), "{what}");
     }
@@ -194,8 +192,7 @@ fn a_write_that_was_seen_and_is_said_not_to_be_is_found() {
 #[test]
 fn a_log_out_of_time_or_without_an_answered_command_is_found() {
     let long = good(103);
-    let answered = long.operations().map(|(_, one)| *one);
-    let answered: Vec<_> = answered.filter(|one| one.answered_at().is_some()).collect();
+    let answered: Vec<_> = long.operations().map(|(_, one)| *one).filter(|one| one.answered_at().is_some()).collect();
     for one in answered.iter().step_by(50) {
         let mut lost = good(103);
         lost.positions.remove(&one.id);

@@ -228,8 +228,7 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
     let wrong = |all: &Vec<_>| matches!(search(all, STEPS), Verdict::Violation(_));
     let searched = history.by_key().values().any(wrong);
     let replay = replay::check(history, reads.all(), |id| world.invariants.position(id));
-    let checked = world.clients.check_history(&world.invariants);
-    let why = checked.expect_err("the flaw");
+    let why = world.clients.check_history(&world.invariants).expect_err("the flaw");
     assert!(why.starts_with("linearizability: "), "{why}");
     (searched, replay.is_err())
 }
@@ -248,8 +247,7 @@ fn a_stale_view_fails_the_replay() {
 
 #[test]
 fn a_run_that_is_not_linearizable_fails() {
-    let run = simulate(BrokenWorkload(Flaw::StaleReads), &options(4_007, 2_000_000));
-    let failure = run.expect_err("stale reads");
+    let failure = simulate(BrokenWorkload(Flaw::StaleReads), &options(4_007, 2_000_000)).expect_err("stale reads");
     assert!(failure.what.contains("is not linearizable"), "{failure}");
 }
 
@@ -286,8 +284,7 @@ impl Rig {
 
     fn propose(&mut self) -> PendingProposal {
         let (workload, invariants) = (&RegisterWorkload, &mut self.invariants);
-        let proposed = self.clients.propose(workload, invariants, &self.context, 1, 5, self.route);
-        proposed.expect("a valid command");
+        self.clients.propose(workload, invariants, &self.context, 1, 5, self.route).expect("a valid command");
         let mut queues = Queues::default();
         self.context.inbox.take(&mut queues);
         queues.proposals.pop().expect("what was proposed")
@@ -307,8 +304,7 @@ impl Rig {
             command: Some(xxhash_rust::xxh3::xxh3_64(&proposal.payload)),
             session: crate::sim::invariants::sessions::SessionEffect::None,
         };
-        let committed = self.invariants.commit(self.context.me, 1, at, &item);
-        committed.expect("new and proposed");
+        self.invariants.commit(self.context.me, 1, at, &item).expect("new and proposed");
     }
 }
 
@@ -358,8 +354,7 @@ fn a_command_that_takes_effect_although_all_attempts_were_refused_is_found() {
 #[test]
 fn an_answer_before_the_commit_is_found() {
     let mut rig = Rig::new();
-    let proposal = rig.propose();
-    proposal.answer(Ok(Some(AnyResponse::new(Answer::Done))));
+    rig.propose().answer(Ok(Some(AnyResponse::new(Answer::Done))));
     let why = rig.poll().expect_err("nothing is committed");
     assert!(why.contains("was answered and is not committed"), "{why}");
 }
