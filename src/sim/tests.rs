@@ -389,8 +389,8 @@ fn commands_are_answered_while_a_snapshot_takes_seconds() {
 fn a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
     let mut world = World::new(LedgerWorkload, quiet(8, &[]));
     let leased = |world: &World<LedgerWorkload>| {
-        let mut processes = world.hosts.iter().filter_map(|it| it.process.as_deref());
-        processes.any(|it| it.context.lease_index(|| it.last_burst).is_some())
+        let mut processes = world.hosts.iter().filter_map(|host| host.process.as_deref());
+        processes.any(|process| process.context.lease_index(|| process.last_burst).is_some())
     };
     for _ in 0..2 {
         assert_eq!(world.run(world.now + 2_000_000, leased), Ok(true));
@@ -406,7 +406,7 @@ fn a_follower_on_an_old_copy_of_its_directory_repairs_itself() {
     let copies = [1, 2].map(|node| (FaultKind::OldCopy, Target::Node(node)));
     for seed in by_tier(1..2, 0..3) {
         let mut plan = quiet(seed, &copies);
-        plan.strikes.iter_mut().for_each(|it| it.long = 300_000);
+        plan.strikes.iter_mut().for_each(|strike| strike.long = 300_000);
         let report = run_plan(LedgerWorkload, &plan);
         let put_back = report.faults.of(FaultKind::OldCopy);
         assert!(put_back > 0 && report.rejoined == put_back, "{report:?}");

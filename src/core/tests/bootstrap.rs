@@ -500,7 +500,7 @@ fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
             two.sync();
         }
         assert_eq!(two.core.is_leader(), leads);
-        let advises = |it: &Event| matches!(it, Event::Advice(text) if text.contains("seeded"));
+        let advises = |event: &Event| matches!(event, Event::Advice(text) if text.contains("seeded"));
         assert_eq!(two.events().iter().any(advises), !leads);
     }
 }

@@ -20,7 +20,7 @@ impl Script {
                 Output::Repair { id, .. } => Some(*id),
                 _ => None,
             };
-            let newest = |it: &Self| it.out.iter().filter_map(write).max();
+            let newest = |script: &Self| script.out.iter().filter_map(write).max();
             let id: WriteId = newest(self).expect("a write");
             self.durable(id);
             self.settle();

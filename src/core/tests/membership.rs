@@ -106,7 +106,7 @@ fn append_configuration(one: &mut Script, term: Term, at: LogIndex, count: usize
 #[test]
 fn a_configuration_holds_from_its_append_until_its_truncation() {
     let mut one = Script::new(1, 3, &[1, 1], 2);
-    let size = |one: &Script| one.core.configuration().map(|it| it.incoming.len());
+    let size = |one: &Script| one.core.configuration().map(|configuration| configuration.incoming.len());
     append_configuration(&mut one, 2, 3, 5);
     assert_eq!(size(&one), Some(5), "not committed, and in force");
     append_configuration(&mut one, 2, 3, 5);

@@ -233,7 +233,7 @@ fn a_change_that_leaves_the_voters_alone_is_not_joint() {
     one.change(vec![Change::AddLearner(info(replica(4))), Change::Update(moved)]);
     assert_eq!(one.voters(), (vec![1, 2, 3], vec![]));
     assert_eq!(nodes(&one.current().learners), [4]);
-    let told = one.current().member(2).map(|it| it.peer_address.clone());
+    let told = one.current().member(2).map(|member| member.peer_address.clone());
     assert_eq!(told.as_deref(), Some("elsewhere:1"));
 }
 
@@ -327,7 +327,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
     one.takes(2);
     assert_eq!(one.core.commit(), 5);
     assert_eq!(one.core.role(), RaftRole::Follower);
-    let urged: Vec<_> = one.sends().into_iter().filter(|it| is_urge(&it.1)).collect();
+    let urged: Vec<_> = one.sends().into_iter().filter(|sent| is_urge(&sent.1)).collect();
     assert_eq!(urged.len(), 1, "and names its successor: {urged:?}");
     one.out.clear();
     for _ in 0..20 {

@@ -228,7 +228,7 @@ fn terms_with(seed: u64, lags: [Micros; 3], interval: Micros) -> (u64, bool) {
     let term = |cores: &Cores| cores.ids().map(|node| cores.core(node).term()).max();
     let before = term(&cores).expect("nodes");
     for _ in 0..25_000 * MS / interval {
-        if let Some(node) = leader(&cores).filter(|it| !cores.core(*it).is_transferring()) {
+        if let Some(node) = leader(&cores).filter(|node| !cores.core(*node).is_transferring()) {
             cores.propose(node, 1);
         }
         cores.run_for(interval);

@@ -252,7 +252,7 @@ fn receivers(one: &Script, wanted: fn(&Message) -> bool) -> Vec<NodeId> {
 #[test]
 fn leadership_goes_to_the_voter_with_the_longest_log_and_never_to_a_learner() {
     for shape in SHAPES {
-        for (ahead, named) in PEERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        for (ahead, named) in PEERS.into_iter().flat_map(|node| [(node, false), (node, true)]) {
             let mut one = committed(shape);
             one.feed(Input::Propose { count: 1 });
             one.sync();
@@ -260,7 +260,7 @@ fn leadership_goes_to_the_voter_with_the_longest_log_and_never_to_a_learner() {
             let to = named.then_some(ahead);
             one.feed(Input::HandOver { to });
             let votes = !shape[2].contains(&ahead);
-            let urged = receivers(&one, |it| matches!(it, Message::TimeoutNow(_)));
+            let urged = receivers(&one, |message| matches!(message, Message::TimeoutNow(_)));
             let expected = Vec::from_iter(votes.then_some(ahead));
             assert_eq!(urged, expected, "{ahead} is ahead in {shape:?}");
             assert_eq!(one.core.is_transferring(), votes || !named);
@@ -280,9 +280,9 @@ fn learners_and_old_voters_get_heartbeats_entries_and_reads() {
         }
         one.settle();
         answer_heartbeats(&mut one, &PEERS);
-        let mut beats = receivers(&one, |it| matches!(it, Message::Heartbeat(_)));
+        let mut beats = receivers(&one, |message| matches!(message, Message::Heartbeat(_)));
         beats.sort_unstable();
-        let reads = receivers(&one, |it| matches!(it, Message::ReadIndexReply(_)));
+        let reads = receivers(&one, |message| matches!(message, Message::ReadIndexReply(_)));
         assert_eq!([beats, reads], [PEERS; 2], "{shape:?}");
         assert_eq!(PEERS.map(|node| one.appends_to(node).len()), [1; 4]);
     }
@@ -361,7 +361,7 @@ fn a_former_voter_campaigns_without_its_vote_until_its_leaving_is_committed() {
             }
             acknowledge(&mut one, &[2, 3], AppendStatus::Matched);
             one.settle();
-            let urged = receivers(&one, |it| matches!(it, Message::TimeoutNow(_)));
+            let urged = receivers(&one, |message| matches!(message, Message::TimeoutNow(_)));
             assert_eq!((one.core.commit(), urged.len()), (4, 1));
             one.time_out();
         }

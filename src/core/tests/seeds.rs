@@ -301,7 +301,7 @@ fn at_rest(cores: &Cores) -> bool {
     };
     let members = core.configuration().expect("a leader has one");
     let highest = members.incoming.iter().map(|voter| voter.priority).max();
-    let own = members.incoming.iter().find(|it| it.replica == core.me());
+    let own = members.incoming.iter().find(|voter| voter.replica == core.me());
     let settled = members.promotions.is_empty() && members.outgoing.is_empty();
     settled && own.map(|own| own.priority) == highest && converged(cores) && cores.ids().all(idle)
 }

@@ -592,7 +592,7 @@ fn snapshots_travel_on_a_connection_of_their_own() {
         status: SnapshotStatus::Receiving,
     });
     let all = [offer(3, LogId::new(3, 9)), chunk, ack];
-    assert_eq!(all.map(|it| it.class()), [Class::Bulk; 3]);
+    assert_eq!(all.map(|message| message.class()), [Class::Bulk; 3]);
 }
 
 #[test]

@@ -33,7 +33,7 @@ fn messages(one: &Script, term: Term, incarnation: Incarnation) -> Vec<Message> 
     pre_vote.term += 1;
     let append = AppendEntries { term, epoch: 7, seq: 0, prev: last, commit: 2, sent_at: 0, count: 0 };
     let mut votes = [grant(2, pre_vote), grant(2, vote), reject(2, vote, term)];
-    votes.iter_mut().for_each(|it| it.incarnation = incarnation);
+    votes.iter_mut().for_each(|reply| reply.incarnation = incarnation);
     let (mut ack, mut beat) = (matched(2, append, last.index), beat_reply(2, term, 7));
     (ack.incarnation, beat.incarnation) = (incarnation, incarnation);
     let (index, target) = (Some(2), replica(1).incarnation);
@@ -73,7 +73,7 @@ fn told(one: &Script, from: ReplicaId, message: Message) -> Script {
 
 fn assert_changes_nothing(one: &Script, from: ReplicaId, message: Message) {
     let after = told(one, from, message);
-    let [before, now] = [one, &after].map(|it| format!("{:?}", it.core));
+    let [before, now] = [one, &after].map(|script| format!("{:?}", script.core));
     assert_eq!(now, before, "{message:?} from {from}");
     let reply = |out: &Output| matches!(out, Output::Send { message, .. } if message.is_reply());
     assert!(after.out.iter().all(reply), "{message:?}: {:?}", after.out);

@@ -113,7 +113,7 @@ impl Harness for World {
     /// What waits already is not sent again by waiting twice.
     fn defer(&mut self, node: NodeId, new: Deferred) {
         let (deferred, print) = (&mut self.disk(node).deferred, fingerprint::own(&new.envelope));
-        let same = |it: &Deferred| it.after <= new.after && fingerprint::own(&it.envelope) == print;
+        let same = |old: &Deferred| old.after <= new.after && fingerprint::own(&old.envelope) == print;
         if !deferred.iter().any(same) {
             deferred.push(new);
         }
@@ -124,7 +124,7 @@ impl Harness for World {
             return self.fail("a founded cluster founds".into());
         }
         let print = fingerprint::own(&envelope);
-        if self.sent.iter().all(|it| it.prints[0] != print) {
+        if self.sent.iter().all(|letter| letter.prints[0] != print) {
             let prints = fingerprint::of_letter(&envelope);
             self.sent.push(Rc::new(Letter { envelope, prints }));
         }

@@ -12,7 +12,7 @@ use crate::types::{HardState, LogIndex, Term};
 impl World {
     pub(super) fn elected(&mut self, at: usize) {
         let node = Rc::clone(&self.nodes[at]);
-        let checked = (self.history).elected(&node.core, &node.disk, |it| majority_has(&self.nodes, it));
+        let checked = self.history.elected(&node.core, &node.disk, |property| majority_has(&self.nodes, property));
         checked.unwrap_or_else(|why| self.fail(why));
         let started = self.bounds.start.iter().map(|start| start.term).max();
         match node.core.term() - started.unwrap_or(0) {
@@ -41,7 +41,7 @@ impl World {
                 self.note(Note::CommittedOlderTerm);
             }
         }
-        let checked = (self.history).commits(&node.core, live, to, |it| majority_has(&self.nodes, it));
+        let checked = self.history.commits(&node.core, live, to, |property| majority_has(&self.nodes, property));
         checked.unwrap_or_else(|why| self.fail(why));
     }
 

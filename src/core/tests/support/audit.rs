@@ -33,7 +33,7 @@ pub(crate) fn check(before: &RaftCore, core: &RaftCore, input: Option<&Input>, o
 
 /// The outputs tell the driver of every change.
 fn check_reported(before: &RaftCore, core: &RaftCore, out: &[Output]) {
-    let known = |it: &RaftCore| (it.hard, it.genesis, it.commit, it.is_leader());
+    let known = |core: &RaftCore| (core.hard, core.genesis, core.commit, core.is_leader());
     let (mut hard, mut genesis, mut commit, mut leads) = known(before);
     let mut members = before.configuration();
     for output in out {
@@ -65,8 +65,8 @@ fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out
         assert!(!urged || core.quarantined.is_none(), "it could not apply");
     }
     if message.is_some_and(|message| message.term() < before.term()) {
-        let state = |it: &RaftCore| (it.role, it.leader, it.deadline(), it.in_use());
-        let answers = |it: &Output| matches!(it, Output::Send { .. } | Output::Event(Event::Advice(_)));
+        let state = |core: &RaftCore| (core.role, core.leader, core.deadline(), core.in_use());
+        let answers = |output: &Output| matches!(output, Output::Send { .. } | Output::Event(Event::Advice(_)));
         assert!(state(before) == state(core) && out.iter().all(answers), "stale_messages: {message:?}");
     }
 }
@@ -85,7 +85,7 @@ fn check_peers(before: &RaftCore, core: &RaftCore, input: Option<&Input>, messag
         }
     }
     if let Some(Input::PeerUp { peer, hello, .. }) = input {
-        let answered = before.peers.get(&peer.node).and_then(|it| it.answered);
+        let answered = before.peers.get(&peer.node).and_then(|known| known.answered);
         if answered.is_some_and(|who| who != *peer) {
             assert_untracked(&core.peers[&peer.node]);
             assert_eq!(core.peers[&peer.node].repairing, hello.repairing);
@@ -126,7 +126,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: Option<&Input>, outpu
         }
         Output::Event(Event::Configured { .. }) => {
             let members = core.configuration().into_iter().flat_map(|c| c.members());
-            let others = members.map(|it| &it.replica).filter(|who| **who != core.me);
+            let others = members.map(|member| &member.replica).filter(|who| **who != core.me);
             assert!(others.eq(core.others.iter()));
             assert!(core.peers.values().all(|peer| peer.lease_until == 0));
             if core.is_leader() {

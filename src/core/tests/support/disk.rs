@@ -190,7 +190,7 @@ impl Disk {
     pub(crate) fn write(&mut self, id: WriteId, write: Write) {
         if let Some(hard) = write.hard.filter(|hard| hard.term > self.live.hard.term) {
             // Promises of an older term are void.
-            (self.deferred).retain(|it| it.envelope.message.term() >= hard.term);
+            self.deferred.retain(|deferred| deferred.envelope.message.term() >= hard.term);
         }
         self.live.apply(write.clone());
         self.pending.push_back((id, write));

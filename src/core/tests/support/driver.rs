@@ -64,8 +64,8 @@ pub(crate) fn drive(harness: &mut impl Harness, node: NodeId, input: Input, caus
 
 /// Sends the messages that waited for the writes up to `durable`.
 pub(crate) fn send_deferred(harness: &mut impl Harness, node: NodeId, durable: WriteId) -> Checked {
-    let ready: Vec<_> = harness.disk(node).deferred.extract_if(.., |it| it.after <= durable).collect();
-    ready.into_iter().try_for_each(|it| transmit(harness, it.envelope, it.vouches))
+    let ready: Vec<_> = harness.disk(node).deferred.extract_if(.., |deferred| deferred.after <= durable).collect();
+    ready.into_iter().try_for_each(|deferred| transmit(harness, deferred.envelope, deferred.vouches))
 }
 
 fn persist(harness: &mut impl Harness, node: NodeId, persist: Persist, cause: Option<&Envelope>) -> Checked {

@@ -32,7 +32,7 @@ impl History {
         quorum_has: impl Fn(Property<'_>) -> bool,
     ) -> Checked {
         let (me, node, term) = (core.me(), core.me().node, core.term());
-        match self.leaders.binary_search_by_key(&term, |it| it.0) {
+        match self.leaders.binary_search_by_key(&term, |leader| leader.0) {
             Ok(at) => require(self.leaders[at].1 == me, || {
                 format!("election_safety: {node} is the second leader of term {term}")
             })?,

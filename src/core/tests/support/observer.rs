@@ -62,7 +62,7 @@ impl Observer {
         require(votes, || format!("{me} leads and is no voter"))?;
         let genesis = *self.genesis.get_or_insert(core.genesis());
         require(genesis == core.genesis(), || format!("{me} leads another history"))?;
-        (self.history).elected(core, disk, |it| quorum_has(core, living, &self.graves, it))
+        self.history.elected(core, disk, |property| quorum_has(core, living, &self.graves, property))
     }
 
     pub(crate) fn commits(
@@ -72,7 +72,7 @@ impl Observer {
         to: LogIndex,
         living: &[(ReplicaId, &Disk)],
     ) -> Checked {
-        (self.history).commits(core, log, to, |it| quorum_has(core, living, &self.graves, it))
+        self.history.commits(core, log, to, |property| quorum_has(core, living, &self.graves, property))
     }
 
     pub(crate) fn observe(&mut self, core: &RaftCore, life: u64, disk: &Disk) -> Checked {
