@@ -116,7 +116,7 @@ impl RaftCore {
             features: self.features,
             priority: 0,
         });
-        // They may run different releases.
+        // The founders may run different releases.
         let mut common = Versions::unpack(self.features.1);
         for member in &mut members {
             let newest = Versions::unpack(member.features.1);

@@ -137,7 +137,7 @@ impl Configuration {
                  start it with the setting, and with the members in its list",
             );
         }
-        // It could not read the configuration.
+        // An older release could not read the configuration.
         if new.features.1 < self.versions().level {
             return Err("its release does not know the cluster's feature level; use a newer one");
         }

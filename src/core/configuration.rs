@@ -410,7 +410,7 @@ mod tests {
         }
     }
 
-    /// These bytes are in logs and snapshots: a change needs a new version.
+    /// Encoded configurations are in logs and snapshots: a change needs a new version.
     #[test]
     fn a_configuration_keeps_its_encoding() {
         let mut configuration = sets(0b10, 0b10);

@@ -40,7 +40,7 @@ impl RaftCore {
             return;
         }
         if self.may_campaign() {
-            // Its own vote would break a promise too, on which the lease of another node may rest.
+            // This node's own vote would break a promise too, on which the lease of another node may rest.
             if now >= self.promised_until || self.is_quorum_alone() {
                 self.pre_campaign(now, out);
             }

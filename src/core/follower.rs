@@ -160,7 +160,7 @@ impl RaftCore {
             self.note_acknowledged(heartbeat.commit, out);
             self.ask_for_terms(out);
             self.note_leader_message(from.node, Class::Control);
-            // It may overtake appends: commit verified entries only.
+            // A heartbeat may overtake appends: commit verified entries only.
             if !self.snapshots.is_installing() {
                 self.advance_commit(heartbeat.commit.min(self.verified), out);
             }

@@ -53,7 +53,7 @@ pub(crate) enum Slowness {
 /// What a voter says about itself as a future leader. Elections and requested transfers ignore it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fitness {
-    /// Its priority is not to bring it the lead at present.
+    /// The node's priority is not to bring it the lead at present.
     pub(crate) declines: bool,
     pub(crate) is_slow: bool,
 }

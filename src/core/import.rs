@@ -1,8 +1,9 @@
 //! A replica whose store on disk is importing a snapshot.
 //!
-//! Its log already continues from the snapshot, so it could win an election, but it answers no command until the import
-//! ends. It therefore campaigns later, and hands over if it wins. It tells its leader that it has applied nothing, so
-//! that it is not chosen as a successor. It still reports `Member`, since `Quarantined` counts towards a skip.
+//! The replica's log already continues from the snapshot, so it could win an election, but it answers no command until
+//! the import ends. It therefore campaigns later, and hands over if it wins. It tells its leader that it has applied
+//! nothing, so that it is not chosen as a successor. It still reports `Member`, since `Quarantined` counts towards a
+//! skip.
 
 use super::{RaftCore, ReplicaState};
 use crate::types::{LogIndex, Micros, NodeId};

@@ -9,9 +9,9 @@ use crate::types::{LogIndex, Micros, ReplicaId};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerView {
     pub(crate) who: ReplicaId,
-    /// It durably holds the leader's log up to here.
+    /// The peer durably holds the leader's log up to here.
     pub(crate) matched: LogIndex,
-    /// It gives no vote until then, by the leader's clock; 0 without a promise.
+    /// The peer gives no vote until then, by the leader's clock; 0 without a promise.
     pub(crate) lease_until: Micros,
 }
 

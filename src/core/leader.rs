@@ -312,7 +312,7 @@ impl RaftCore {
             AppendStatus::Conflict if hint.index >= peer.match_index => {
                 peer.probe_after_conflict(hint.index + 1);
             }
-            // It has lost entries that it had acknowledged: retry later.
+            // The peer has lost entries that it had acknowledged: retry later.
             _ => peer.back_off(retry_at),
         }
     }

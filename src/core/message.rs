@@ -11,9 +11,9 @@ pub enum ReplicaState {
     Member = 0,
     /// The replica has no configuration.
     Blank = 1,
-    /// Its log is under repair: it counts towards no quorum.
+    /// The replica's log is under repair, so the replica counts towards no quorum.
     Repairing = 2,
-    /// Its state machine has stopped: its log counts, but it should not lead.
+    /// The replica's state machine has stopped: its log counts, but it should not lead.
     Quarantined = 3,
 }
 

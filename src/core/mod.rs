@@ -1,6 +1,6 @@
 //! The Raft protocol as a pure state machine, [`RaftCore`].
 //!
-//! It has no clock, randomness, file or socket. Time and a seed are arguments; what it wants done is
+//! The core has no clock, randomness, file or socket. Time and a seed are arguments; what it wants done is
 //! returned. A driver connects it to a log, a network and a state machine, as [`crate::node`] does, and
 //! a test drives it in virtual time.
 //!
@@ -184,7 +184,7 @@ pub struct PeerProgress {
 /// The Raft protocol of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) drives
 /// it.
 ///
-/// It is a pure state machine without clock, file or socket. Its inputs and outputs are in the
+/// The core is a pure state machine without clock, file or socket. Its inputs and outputs are in the
 /// module `conveyor_raft::core`, which is left out of the documentation; its source explains how to drive it.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
@@ -206,7 +206,7 @@ pub struct RaftCore {
     configurations: Vec<(LogIndex, Arc<Configuration>)>,
     /// The other members of the configuration in force, learners included. Only `configuration_changed` sets it.
     others: Arc<[ReplicaId]>,
-    /// It is `Leader` only after a quorum has voted for this replica in the current term.
+    /// The role is `Leader` only after a quorum has voted for this replica in the current term.
     role: RaftRole,
     /// The leader of the current term, if it is known. It is this node while it leads, and none while it campaigns.
     leader: Option<NodeId>,

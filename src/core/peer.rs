@@ -34,7 +34,7 @@ pub(super) struct Peer {
     /// The replica at the other end, which may be another incarnation than the member's.
     pub(super) answered: Option<ReplicaId>,
     pub(super) hello: PeerHello,
-    /// Its log is under repair: it is tracked and counts towards no quorum.
+    /// The peer's log is under repair: the peer is tracked and counts towards no quorum.
     pub(super) repairing: bool,
     /// Numbers of the next append and heartbeat in their epochs.
     pub(super) data_seq: u64,
@@ -58,16 +58,16 @@ pub(super) struct Peer {
     pub(super) refused: bool,
     /// The newest round of reads that it confirmed in this term.
     pub(super) read_round: u64,
-    /// It refuses votes until then, by this node's clock; 0 without a promise.
+    /// The peer refuses votes until then, by this node's clock; 0 without a promise.
     pub(super) lease_until: Micros,
     /// The current round of a learner that is being promoted: its last index and its start.
     pub(super) catch_up_goal: LogIndex,
     pub(super) catch_up_began: Micros,
     /// Time of the last reply in this term.
     pub(super) last_contact: Micros,
-    /// Its state as of the last reply in this term.
+    /// The peer's state as of the last reply in this term.
     pub(super) state: Option<ReplicaState>,
-    /// Its applied index, and its state at that time, from the last answer to a heartbeat in this term.
+    /// The peer's applied index, and its state at that time, from the last answer to a heartbeat in this term.
     pub(super) applied: Option<(LogIndex, ReplicaState)>,
     /// The leader's last index at the first such answer on this stream. No version rises before the peer has applied
     /// it.

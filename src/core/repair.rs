@@ -1,10 +1,10 @@
 //! Recovery of a replica whose log lost entries and was repaired.
 //!
-//! It may have acknowledged entries that it lacks. Until it holds every entry that was committed with its
+//! The replica may have acknowledged entries that it lacks. Until it holds every entry that was committed with its
 //! help, it is a learner even if the configuration lists it as a voter: it receives the log, does not vote or campaign,
 //! and counts towards no quorum. Its hello and its replies say so.
 //!
-//! Those entries end at a *floor*: the index of a ReadIndex answer (thesis, section 6.4) that was
+//! The entries that it must hold end at a *floor*: the index of a ReadIndex answer (thesis, section 6.4) that was
 //! requested after the start, from a leader that no longer counts this replica's old acknowledgements.
 //! A leader answers after a commit of its own term, so by leader completeness its log holds them all. The
 //! floor is durable before anything rests on it, and so is the end of the repair.
@@ -25,7 +25,7 @@ pub(super) struct Repair {
     write: Option<WriteId>,
     ends: bool,
     contact: LeaderContact,
-    /// It began in this process, so the hellos of the open streams do not mention it.
+    /// The repair began in this process, so the hellos of the open streams do not mention it.
     began_here: bool,
     /// While term and vote are lost: the voters that have reported their terms. A reply returns on the stream
     /// of its request, so each was made after this process started.
@@ -203,7 +203,7 @@ impl Peer {
     pub(super) fn record_state(&mut self, state: ReplicaState) -> bool {
         let repairing = state == ReplicaState::Repairing;
         if repairing && !self.repairing {
-            // Its earlier acknowledgements and promises are void.
+            // The peer's earlier acknowledgements and promises are void.
             self.start_term(self.next, self.last_contact);
         }
         self.repairing = repairing;

@@ -88,7 +88,7 @@ impl RaftCore {
             peer.progress = Progress::Snapshot { mark, until };
             out.push(Output::OfferSnapshot { to, mark });
         } else {
-            // It waits for a free transfer, and not this leader for its answer.
+            // The peer waits for a free transfer, and not this leader for its answer.
             peer.note_answer();
         }
     }
@@ -130,7 +130,7 @@ impl RaftCore {
             SnapshotStatus::Installed if mark.last.index <= last => {
                 peer.matched(mark.last.index);
                 if peer.repairing {
-                    // It ends its repair with an append, even if it lacks no entry.
+                    // The peer ends its repair with an append, even if it lacks no entry.
                     peer.probe();
                 }
                 return;

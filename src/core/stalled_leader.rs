@@ -1,6 +1,6 @@
 //! A leader that cannot replicate or write, while another voter could do better.
 //!
-//! Its heartbeats may arrive and keep the followers from electing another leader while its entries do not,
+//! The leader's heartbeats may arrive and keep the followers from electing another leader while its entries do not,
 //! so that nothing commits.
 //!
 //! What counts is whether a peer *answers* on the data stream or, for a snapshot, on the bulk stream. Any

@@ -63,7 +63,7 @@ pub(super) struct Stretch {
     /// The number of votes that it has given, also to itself, and the time of the last.
     votes: u32,
     voted_at: Micros,
-    /// That vote is not durable yet.
+    /// The last vote is not durable yet.
     pub(super) stores_vote: bool,
     /// The last stretch that was reported.
     reported: Micros,

@@ -16,8 +16,8 @@ use crate::types::Micros;
 
 /// New entries wait for a pending append for this fraction of the mean round trip.
 const DEPTH: u64 = 16;
-/// Their least wait if the peer is near or busy, in microseconds. More appends would then cost more wake-ups than they
-/// gain.
+/// The least wait of new entries if the peer is near or busy, in microseconds. More appends would then cost more
+/// wake-ups than they gain.
 const PACE: Micros = 2_000;
 /// A peer is near if it has ever answered in less than this time, in microseconds.
 const NEAR: Micros = 1_000;

@@ -157,7 +157,7 @@ names! {
     ForwardResult {
         /// The leader answered that it was applied.
         Applied = "applied",
-        /// It was applied outside a session, and the follower had no response for its caller. It
+        /// The command was applied outside a session, and the follower had no response for its caller. It
         /// also counts as `Applied`.
         NoResponse = "applied-without-response",
         /// The leader appended it, and answered that the outcome is unknown.
@@ -174,7 +174,7 @@ names! {
         Deadline = "deadline",
         /// An earlier command of its pipeline did not enter the log.
         Overtaking = "overtaking",
-        /// Its session refused it.
+        /// The command's session refused it.
         SessionRefused = "session-refused",
         /// The leader had failed, or found the command invalid.
         OtherRefusal = "other-refusal",
@@ -186,7 +186,7 @@ names! {
 pub struct FaultCounts {
     kinds: BTreeMap<FaultKind, u64>,
     pairs: BTreeMap<(FaultKind, NodeState), u64>,
-    /// These are kept here because users construct a `Report`, which can therefore gain no field.
+    /// The results of forwarding are kept here because users construct a `Report`, which can therefore gain no field.
     pub(super) forwarded: BTreeMap<ForwardResult, u64>,
 }
 

@@ -61,7 +61,7 @@ pub(crate) struct Process<S: StateMachine> {
     pub(crate) driver: Driver<Memory, Endpoint>,
     observer: DriverObserver,
     applier: Applier<S>,
-    /// Its state was corrupted on purpose.
+    /// The replica's state was corrupted on purpose.
     pub(crate) diverged: bool,
     jobs: Jobs,
     /// The jobs whose cost was reported to the driver.
@@ -116,7 +116,7 @@ pub(crate) struct Host<S: StateMachine> {
     /// A disk fault was injected in this life: the replica may fail.
     pub(crate) disk_faults: bool,
     pub(crate) damage: Damage,
-    /// Its log was repaired and still lacks entries.
+    /// The host's log was repaired and still lacks entries.
     pub(crate) repairing: bool,
     /// Set from when it was given an old copy of its directory until the repair ends.
     pub(crate) loss: Option<Loss>,
@@ -128,7 +128,7 @@ pub(crate) struct Host<S: StateMachine> {
     pub(crate) throttled_until: Micros,
     /// How long its applier waits before each job.
     pub(crate) apply_delay: Micros,
-    /// Its directory was lost; it takes no part until it is replaced as a member.
+    /// The host's directory was lost; it takes no part until it is replaced as a member.
     pub(crate) wiped: bool,
     /// Index of the newest configuration that is in its log, or may be there again after a crash.
     pub(crate) configured: LogIndex,
@@ -563,7 +563,7 @@ impl<S: StateMachine> Process<S> {
 #[derive(Debug)]
 pub(crate) enum StartFailure {
     Log(OpenError),
-    /// Its log is sound, its snapshot is not.
+    /// The log is sound, but the snapshot is not.
     State(String),
     /// The cluster's feature level is above what its release knows.
     TooOld(String),

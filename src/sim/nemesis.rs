@@ -33,7 +33,7 @@ impl<W: Workload> World<W> {
             FaultKind::PowerCut => self.crash_for(node, Crash::PowerCut, strike.long),
             FaultKind::Subset => self.crash_for(node, Crash::Subset(strike.draw), strike.long),
             FaultKind::Wipe => self.wipe(node, strike.draw)?,
-            // It counts once the copy is put back.
+            // The fault counts once the copy is put back.
             FaultKind::OldCopy => {
                 self.copy_directory(node, strike.long);
                 false

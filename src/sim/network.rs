@@ -35,7 +35,7 @@ pub(crate) struct Packet {
     pub(crate) to: NodeId,
     /// The life of the receiving process.
     pub(crate) life: u64,
-    /// Its stream and epoch; it is lost when they end.
+    /// The packet's stream and epoch. The packet is lost when they end.
     stream: Option<(StreamKey, u64)>,
     pub(crate) event: NetworkEvent,
 }

@@ -360,7 +360,7 @@ fn role_partitions(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike
         let change = once(change, node, random, chaos);
         let kind = random.pick(&[FaultKind::SplitJoint, FaultKind::SplitJoint, FaultKind::SplitLearners]);
         strikes.push(Strike {
-            // It waits until the configuration is joint.
+            // The partition waits until the configuration is joint.
             at: change.at.saturating_sub(1).max(1),
             long: 50_000 + random.below(LONGEST),
             ..once(kind.unwrap_or(FaultKind::SplitJoint), Target::Leader, random, chaos)

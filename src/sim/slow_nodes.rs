@@ -46,7 +46,7 @@ impl<W: Workload> World<W> {
         };
         let fitness = process.driver.core().fitness(process.last_burst);
         if fitness.declines || self.hosts.iter().any(|host| host.disk_faults) {
-            // It may have handed over during the faults, or a disk is yet to fail.
+            // The leader may have handed over during the faults, or a disk is yet to fail.
             return Ok(());
         }
         let node = at.node;

@@ -239,7 +239,7 @@ const KEYS: u64 = 5;
 /// A command on a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RegisterCommand {
-    /// Its number: two commands that do the same have different encodings.
+    /// The command's number: two commands that do the same have different encodings.
     pub id: u64,
     /// Which register.
     pub key: u64,

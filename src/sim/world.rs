@@ -278,7 +278,7 @@ impl<W: Workload> World<W> {
             self.counted.faults.count_in(FaultKind::ClockRate, state);
         }
         self.record(|| format!("node {node} starts, life {life}"));
-        // Its state is rebuilt from its log.
+        // The replica's state is rebuilt from its log.
         self.invariants.diverged.remove(&who);
         self.check_log(at)?;
         if self.check_recovered(at)? {

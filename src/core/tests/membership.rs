@@ -127,7 +127,7 @@ fn a_configuration_holds_from_its_append_until_its_truncation() {
     assert_eq!(asked, [2, 3], "nodes 4 and 5 are no voters any more");
 }
 
-/// Its log may lack the configuration that makes it a voter. The candidate decides whether the vote counts.
+/// The replica's log may lack the configuration that makes it a voter. The candidate decides whether the vote counts.
 #[test]
 fn a_replica_votes_that_does_not_know_itself_as_a_voter() {
     let mut one = Script::new(4, 3, &[1, 2], 2);

@@ -472,7 +472,7 @@ fn only_the_newest_removed_replicas_are_kept() {
     assert_eq!(next.tombstones, kept);
 }
 
-/// It counts exactly while it is a voter.
+/// A member counts exactly while it is a voter.
 #[test]
 fn a_voter_is_demoted_and_promoted_again_twice() {
     let mut one = leading();
@@ -605,7 +605,7 @@ fn a_promoted_replacement_replaces_its_voter() {
     let new = info(reborn(3));
     one.change(vec![Change::Replace { old: 3, new }]);
     one.finish(&[2]);
-    // It is on its way in already; who promotes it beside that must not make it a fourth voter.
+    // The replacement is on its way in already, so a further promotion must not make it a fourth voter.
     one.change(vec![Change::Promote(3)]);
     one.finish(&[2]);
     one.connect_as(reborn(3), 8);

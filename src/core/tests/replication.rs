@@ -547,7 +547,7 @@ fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
 /// again.
 #[test]
 fn a_quiet_follower_learns_the_commit_after_a_lapse() {
-    // It missed heartbeats and began to campaign; nothing new is ever appended.
+    // The follower missed heartbeats and began to campaign; nothing new is ever appended.
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(2, 3, LogId::new(1, 1), &[3, 3], 0);
     one.time_out();

@@ -392,7 +392,7 @@ fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
         assert_eq!(cores.core(first).last().index, joint + 1);
         heal(&mut cores);
         assert!(cores.run_while(100 * T_MAX, |cores| leader(cores) == Some(other)));
-        // It knows now that it has left.
+        // The first leader knows now that it has left.
         cores.net.cut(first, other);
         cores.run_for(3 * T_MAX);
         assert!(!cores.core(first).may_campaign());

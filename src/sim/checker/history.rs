@@ -63,11 +63,11 @@ impl Action {
 /// How an operation ended for its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// It may take effect at any time after its invocation, or never.
+    /// The operation may take effect at any time after its invocation, or never.
     Unknown,
-    /// It never takes effect.
+    /// The operation never takes effect.
     Refused,
-    /// It took effect before the event at this position.
+    /// The operation took effect before the event at this position.
     Answered(Answer, usize),
 }
 

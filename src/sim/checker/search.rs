@@ -182,7 +182,7 @@ impl Search {
             let without = without.and_then(|value| one.action.answered(value, answer));
             let step = Step { nth, value: next, without };
             if changes_nothing(one) {
-                // It changes nothing, so it can take effect now as well as later.
+                // The operation changes nothing, so it can take effect now as well as later.
                 untried = vec![step];
                 break;
             }

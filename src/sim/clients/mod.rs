@@ -95,7 +95,7 @@ struct Pending<W: Workload> {
     /// The position of the newest command that was answered when this one was proposed.
     floor: u64,
     command: Command<W>,
-    /// Its number in the history, if it is an operation on a register.
+    /// The command's number in the history, if it is an operation on a register.
     operation: Option<usize>,
 }
 

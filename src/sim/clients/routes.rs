@@ -7,11 +7,11 @@ use crate::types::random::Random;
 /// What a node that does not lead does with a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// It refuses it.
+    /// The node refuses the proposal.
     Direct,
-    /// It forwards it, and answers once it has applied it too, as for `propose_once`.
+    /// The node forwards the proposal, and answers once it has applied it too, as for `propose_once`.
     Forward,
-    /// It forwards it, and passes the leader's response on at once, as the client edge may.
+    /// The node forwards the proposal, and passes the leader's response on at once, as the client edge may.
     Relay,
 }
 

@@ -320,7 +320,7 @@ impl<W: Workload> Clients<W> {
 
 /// What an answer says about its command.
 enum AttemptOutcome<R> {
-    /// It was applied, with its response if the session kept that.
+    /// The command was applied, with its response if the session kept that.
     Applied(Option<R>),
     /// The session is over.
     Expired,

@@ -164,7 +164,7 @@ pub(crate) fn read_disk<S: StateMachine>(
 fn without(disk: &MemoryDisk, node: NodeId, limits: Limits, removed: &[LogId]) -> Result<LogStorage<Memory>, String> {
     let log = after_power_cut(disk, node, limits)?;
     for last in removed {
-        // It may be gone already.
+        // The snapshot may be gone already.
         let _ = SnapshotFolder::new(log.files()).remove(*last);
     }
     Ok(log)

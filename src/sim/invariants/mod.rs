@@ -169,13 +169,13 @@ impl Invariants {
         self.lost_replicas.entry(who).or_insert(image);
     }
 
-    /// Its log was repaired: a term known from lost entries only may be forgotten with them.
+    /// The log of `who` was repaired: a term known from lost entries only may be forgotten with them.
     pub(crate) fn mark_repaired(&mut self, who: ReplicaId, before: Option<Arc<Image>>) {
         self.terms.remove(&who);
         self.mark_lost(who, before);
     }
 
-    /// It was given an old copy of its directory. Its earlier votes still bind it.
+    /// The replica `who` was given an old copy of its directory. Its earlier votes still bind it.
     pub(crate) fn mark_vote_lost(&mut self, who: ReplicaId) {
         self.lost_votes.insert(who);
         self.mark_repaired(who, None);

@@ -119,7 +119,7 @@ impl<W: Workload> World<W> {
         } else if why.contains(DIVERGED) {
             return Err(format!("divergence_detected: node {} stops although its state is correct: {why}", at.node));
         } else if why.contains(TOO_OLD) && host.knows_level == host.limits.old_level() {
-            // It has to run the release of the other nodes.
+            // The node has to run the release of the other nodes.
             host.knows_level = host.limits.new_level();
         } else if !excused || BROKEN.iter().any(|sign| why.contains(sign)) {
             return Err(format!("node {} has failed: {why}", at.node));

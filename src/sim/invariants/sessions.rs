@@ -12,7 +12,7 @@ use crate::types::{Entry, EntryKind, LogIndex, Micros};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionEffect {
     None,
-    /// It opens a term: time without a leader does not count.
+    /// The entry opens a term: time without a leader does not count.
     Term,
     Opens,
     Closes(LogIndex),

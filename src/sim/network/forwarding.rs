@@ -1,7 +1,8 @@
 //! The connections on which nodes forward proposals, in the real frames.
 //!
-//! They promise what QUIC's do and no more: frames arrive at most once and in order, and nothing follows a lost one. A
-//! request may still arrive after its sender has given it up, and even after requests of the next connection.
+//! The connections promise what QUIC's do and no more: frames arrive at most once and in order, and nothing follows a
+//! lost one. A request may still arrive after its sender has given it up, and even after requests of the next
+//! connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -45,7 +46,8 @@ pub(crate) enum ForwardEvent {
 struct Connection {
     /// The sender in each direction: the follower, and the node that it takes for the leader.
     ends: [Process; 2],
-    /// It is cut and slow together with this class, which is never that of appends, so that answers overtake entries.
+    /// The connection is cut and slow together with this class, which is never that of appends, so that answers
+    /// overtake entries.
     class: Class,
     extensions: Extensions,
     /// The arrival of the last frame in each direction, or `None` once a frame was lost.

@@ -93,7 +93,7 @@ impl World {
     }
 }
 
-/// It counts by itself, since the core's rule for quorums is under test too.
+/// This function counts by itself, since the core's rule for quorums is under test too.
 fn majority_has(nodes: &[Rc<Node>], property: Property<'_>) -> bool {
     nodes.iter().filter(|node| property(&node.disk.durable)).count() * 2 > NODES
 }

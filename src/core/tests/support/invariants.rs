@@ -1,6 +1,6 @@
 //! Raft's invariants, for the seeded runs, the exhaustive search and the scripts alike.
 //!
-//! Their names are those of the simulator, which `src/sim/invariants/mod.rs` lists.
+//! The invariants have the same names as in the simulator, which `src/sim/invariants/mod.rs` lists.
 
 use super::disk::{Disk, Image};
 use super::driver::Checked;
