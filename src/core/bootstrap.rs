@@ -109,6 +109,7 @@ impl RaftCore {
         if self.hard.term > BOOTSTRAP_TERM {
             return self.advise_later_term(out);
         }
+
         members.push(MemberInfo {
             replica: self.me,
             peer_address: self.bootstrap.members.peer_address.clone(),
@@ -116,6 +117,7 @@ impl RaftCore {
             features: self.features,
             priority: 0,
         });
+
         // The founders may run different releases.
         let mut common = Versions::unpack(self.features.1);
         for member in &mut members {
@@ -124,11 +126,13 @@ impl RaftCore {
             member.features.1 = newest.level;
         }
         members.sort_by_key(|member| member.replica);
+
         let configuration =
             Arc::new(Configuration { incoming: members, feature_level: common.pack(), ..Configuration::default() });
         self.genesis = self.me.incarnation;
         self.hard = HardState { term: BOOTSTRAP_TERM, voted_for: ReplicaId::default() };
         self.log.append(BOOTSTRAP_TERM, 1);
+
         let hard = self.hard;
         let genesis = self.genesis;
         let source = AppendSource::Configuration { index: 1, configuration: Arc::clone(&configuration) };
@@ -210,6 +214,7 @@ impl RaftCore {
                 priority: 0,
             });
         }
+
         Some(members)
     }
 
@@ -244,6 +249,8 @@ impl RaftCore {
         {
             self.store_first_entry(found, configuration, out);
         }
+
+        // The offer may be a repetition, so the reply says what is stored, and waits until that is durable.
         let stored = !self.is_blank() && self.genesis == found.founder;
         let reply = FoundReply {
             term: self.hard.term,
@@ -295,9 +302,11 @@ impl RaftCore {
         if !self.bootstrap_is_incomplete() || !named || members.contains(&peer) {
             return;
         }
+
         if self.genesis == self.me.incarnation {
             return self.advise_incomplete(peer.node, out);
         }
+
         // Only the founder knows that it never campaigned; the others may have elected a leader.
         let text = format!(
             "node {} came back with another data directory, and this node does not know whether the \

@@ -77,12 +77,14 @@ impl Configuration {
                 Change::Skip(index) => next.skip(*index)?,
             }
         }
+
         next.check().map_err(|error| error.0)?;
         // Every step of the change must fit the log's reserve, or no leader could finish it on a full disk.
         let joint = Self { outgoing: next.incoming.clone(), ..next.clone() };
         if joint.encode().len() > MAX_CONFIGURATION {
             return Err("too many members or too long addresses: the configuration would be too large");
         }
+
         // The leader makes the promotions later: their configurations must be valid, too.
         for promotion in &next.promotions {
             next.promoted(promotion).check().map_err(|_| "a node with that id is a voter already; use replace")?;
@@ -141,6 +143,7 @@ impl Configuration {
         if new.features.1 < self.versions().level {
             return Err("its release does not know the cluster's feature level; use a newer one");
         }
+
         self.learners.push(new.clone());
         Ok(())
     }

@@ -157,6 +157,7 @@ impl Configuration {
                 put_u32(&mut out, member.priority);
             }
         }
+
         put_u32(&mut out, self.promotions.len() as u32);
         for promotion in &self.promotions {
             put_replica(&mut out, promotion.learner);
@@ -164,6 +165,7 @@ impl Configuration {
         }
         put_u32(&mut out, self.tombstones.len() as u32);
         self.tombstones.iter().for_each(|who| put_replica(&mut out, *who));
+
         put_u32(&mut out, self.feature_level);
         put_u32(&mut out, self.skipped.len() as u32);
         for index in &self.skipped {
@@ -181,6 +183,7 @@ impl Configuration {
         if take::<1>(&mut input)? != [VERSION] {
             return Err(ConfigurationError("unknown version"));
         }
+
         let configuration = Self {
             incoming: take_members(&mut input)?,
             outgoing: take_members(&mut input)?,
@@ -190,6 +193,7 @@ impl Configuration {
             feature_level: take_u32(&mut input)?,
             skipped: take_list(&mut input, |input| take(input).map(u64::from_le_bytes))?,
         };
+
         if !input.is_empty() {
             return Err(ConfigurationError("bytes left over"));
         }
@@ -202,6 +206,7 @@ impl Configuration {
         if self.incoming.is_empty() {
             return Err(ConfigurationError("no voter"));
         }
+
         for set in [&self.incoming, &self.outgoing, &self.learners] {
             // By node id: progress is tracked by node id, so two incarnations of one node in a set would
             // count as two voters while one of them answers.
@@ -223,6 +228,7 @@ impl Configuration {
                 return Err(ConfigurationError("a member without id or incarnation"));
             }
         }
+
         let is = |set: &[MemberInfo], who: ReplicaId| set.iter().any(|member| member.replica == who);
         if self.learners.iter().any(|learner| is(&self.incoming, learner.replica)) {
             return Err(ConfigurationError("a learner that is a voter"));
@@ -390,19 +396,23 @@ mod tests {
         configuration.tombstones.push(ReplicaId::new(4, Incarnation([8; 16])));
         configuration.feature_level = 3;
         configuration.skipped = vec![7, 900];
+
         let bytes = configuration.encode();
         assert_eq!(Configuration::decode(&bytes), Ok(configuration.clone()));
         for cut in 0..bytes.len() {
             Configuration::decode(&bytes[..cut]).expect_err("cut off");
         }
+
         assert_eq!(&bytes[..5], [1, 3, 0, 0, 0], "the version, and three voters");
         let (newer, longer) = ([&[2], &bytes[1..]].concat(), [&bytes[..], &[0]].concat());
         for (wrong, why) in [(newer, "unknown version"), (longer, "bytes left over")] {
             assert_eq!(Configuration::decode(&wrong), Err(ConfigurationError(why)));
         }
+
         let text = "host-1:50052".len();
         let features = 5 + 24 + 4 + text + 4;
         assert_eq!(bytes[features..features + 12], [1, 0, 0, 0, 1, 0, 0, 0, 101, 0, 0, 0]);
+
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0xff;
@@ -419,12 +429,14 @@ mod tests {
         configuration.tombstones.push(member(4).replica);
         configuration.skipped = vec![0x0102];
         configuration.feature_level = 3;
+
         let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
         let replica = |node: u8| format!("{node:02x}00000000000000{}", format!("{node:02x}").repeat(16));
         let whole = |node: u8| {
             let address = hex(format!("host-{node}:50052").as_bytes());
             format!("{}0c000000{address}000000000100000001000000{:02x}000000", replica(node), 100 + node)
         };
+
         let one = "01000000";
         let expected = [
             "01".to_owned(),
@@ -448,8 +460,10 @@ mod tests {
             replica: ReplicaId::new(node, Incarnation([life; 16])),
             ..MemberInfo::default()
         };
+
         assert_eq!(refusal(&sets(0, 0)), Some("no voter"));
         assert_eq!(refusal(&sets(0, 0b110)), Some("no voter"));
+
         type Set = fn(&mut Configuration) -> &mut Vec<MemberInfo>;
         let chosen: [Set; 3] = [|c| &mut c.incoming, |c| &mut c.outgoing, |c| &mut c.learners];
         for set in chosen {
@@ -470,11 +484,13 @@ mod tests {
                 assert_eq!(refusal(&configuration), why, "{count}");
             }
         }
+
         for (len, why) in [(512, None), (513, Some("an address over 512 bytes"))] {
             let mut configuration = sets(0b1110, 0);
             configuration.incoming[0].peer_address = "a".repeat(len);
             assert_eq!(refusal(&configuration), why, "{len}");
         }
+
         type Damage = fn(&mut Configuration);
         let damages: [(Damage, &str); 6] = [
             (|c| c.incoming.push(member(1)), "a member is named twice"),
@@ -490,6 +506,7 @@ mod tests {
             assert_eq!(configuration.check(), Err(ConfigurationError(why)));
             assert_eq!(refusal(&configuration), Some(why));
         }
+
         let mut replaced = sets(0b1110, 0b1110);
         replaced.incoming[1] = in_life(2, 9);
         assert_eq!(refusal(&replaced), None, "the old and the new incarnation are voters");

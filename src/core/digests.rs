@@ -160,6 +160,8 @@ impl RaftCore {
         let Some(configuration) = self.configuration() else {
             return;
         };
+
+        // A digest is right only if a quorum has it. Until then, a difference does not show which replica is wrong.
         let known = self.digests_at(index);
         let right = known
             .iter()
@@ -167,6 +169,7 @@ impl RaftCore {
             .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
         let conflicts = |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, self.digests.tag));
         let differ = known.iter().any(|&(_, digest)| conflicts(digest) && self.is_binding(index, digest));
+
         match right {
             Some(digest) => {
                 self.digests.agreed.add(index, digest);

@@ -39,6 +39,7 @@ impl RaftCore {
             // The time counts from when the vote is durable.
             return;
         }
+
         if self.may_campaign() {
             // This node's own vote would break a promise too, on which the lease of another node may rest.
             if now >= self.promised_until || self.is_quorum_alone() {
@@ -153,6 +154,7 @@ impl RaftCore {
         if granted {
             self.note_rival(from, &request);
         }
+
         let reply = VoteReply {
             // A rejection carries this replica's term, for the candidate to adopt.
             term: if granted { request.term } else { self.hard.term },
@@ -175,6 +177,7 @@ impl RaftCore {
         if request.term == self.hard.term {
             self.note_campaign(now, from, request.transfer);
         }
+
         let reply = VoteReply {
             term: self.hard.term,
             incarnation: self.me.incarnation,
@@ -200,13 +203,18 @@ impl RaftCore {
         if request.term < self.hard.term {
             return VoteReason::StaleTerm;
         }
+
+        // A replica that is bound to a leader keeps its term, so that a candidate cannot depose that leader.
         let vote_refusal = self.vote_refusal(now, request);
         if vote_refusal == VoteReason::Sticky {
             return vote_refusal;
         }
+
         if request.term > self.hard.term {
             self.enter_term(now, request.term, out);
         }
+
+        // A replica has one vote in a term, but the candidate that got it may ask again.
         let free = self.hard.voted_for.node == 0 || self.hard.voted_for == from;
         if !free {
             return VoteReason::AlreadyVoted;
@@ -238,6 +246,7 @@ impl RaftCore {
             self.enter_term(now, reply.term, out);
             return false;
         }
+
         let current = self.role == role && reply.round == self.campaign.round;
         let known = self.configuration().is_some_and(|configuration| configuration.is_voter(from));
         current && known && reply.granted && reply.incarnation == from.incarnation

@@ -152,6 +152,7 @@ impl Unsupported {
             ),
             Self::Older(..) => return self.to_string(),
         };
+
         let peers = peers.into_iter().map(|peer| format!("node {peer}")).collect::<Vec<_>>().join(" and of ");
         format!(
             "the log of {peers} has {found}, which may not be committed: to follow that rise, {cure}. If the cluster \

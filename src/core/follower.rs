@@ -19,6 +19,7 @@ impl RaftCore {
             self.fail(text, out);
             return false;
         }
+
         self.stretch.end_election();
         self.step_down(now, "another leader", out);
         // `verified` stays: a term has one leader, and an idle leader would not send entries again.
@@ -46,6 +47,7 @@ impl RaftCore {
             return;
         }
         self.note_leader_message(from.node, Class::Data);
+
         if self.snapshots.is_installing() {
             return self.send_ack(from, &append, AppendStatus::Busy, out);
         }
@@ -53,6 +55,7 @@ impl RaftCore {
             self.check_missing(append.prev.index, out);
             return self.send_ack(from, &append, AppendStatus::Conflict, out);
         }
+
         self.note_matching_append();
         let end = append.prev.index + u64::from(append.count);
         if let Some(new) = self.first_new_entry(&entries) {
@@ -66,6 +69,8 @@ impl RaftCore {
             // The leader asks again. An acknowledgement would wait for the disk, which it would take for a broken link.
             return self.send_ack(from, &append, AppendStatus::Busy, out);
         }
+
+        // Entries beyond `verified` may be left over from another leader, so the commit stops there.
         self.verified = self.verified.max(end);
         self.advance_commit(append.commit.min(self.verified), out);
         self.send_ack(from, &append, AppendStatus::Matched, out);
@@ -103,6 +108,7 @@ impl RaftCore {
             self.fail_for_other_history(&format!("the leader's entry {new} differs from the committed one here"), out);
             return false;
         }
+
         let genesis = if self.genesis.is_none() {
             // A blank log can only begin with entry 1, which names the founder.
             let Some(founder) = entries.founder() else {
@@ -113,6 +119,7 @@ impl RaftCore {
         } else {
             None
         };
+
         let truncate_from = conflict.then_some(new);
         if conflict {
             self.truncate(new, out);
@@ -123,6 +130,8 @@ impl RaftCore {
             write.truncate_from = truncate_from;
             write.append = AppendSource::Message { from: new };
         });
+
+        // A configuration is in force from its append, not from its commit.
         for (index, configuration) in entries.configurations {
             if index >= new {
                 self.adopt_configuration(index, configuration, out);
@@ -140,6 +149,7 @@ impl RaftCore {
             AppendStatus::Conflict => conflict = self.log.agreement_below(prev.index, prev.term),
             AppendStatus::StaleTerm | AppendStatus::Busy => {}
         }
+
         let ack = AppendAck {
             term: self.hard.term,
             incarnation: self.me.incarnation,
@@ -168,12 +178,15 @@ impl RaftCore {
         if self.leader == Some(from.node) && heartbeat.term == self.hard.term {
             self.on_agreed_digest(heartbeat.digest_index, heartbeat.digest, out);
         }
+
         if self.failed {
             return;
         }
         if self.is_blank() {
             self.note_added(now);
         }
+
+        // The leader of an old term gets a reply too, from which it learns the newer term.
         let (digest_index, digest) = self.digests.own();
         let reply = HeartbeatReply {
             term: self.hard.term,

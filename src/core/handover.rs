@@ -160,11 +160,13 @@ impl RaftCore {
         {
             return Some((HandoverReason::Stopped, to));
         }
+
         if let Some(export) = self.importing()
             && let Some(to) = self.successor(now, |_, peer| peer.applied_index() >= export)
         {
             return Some((HandoverReason::Importing, to));
         }
+
         let has_room = |node, peer: &Peer| {
             let is_current = peer.match_index >= self.commit && self.keeps_up_applying(node);
             is_current && self.handover.term.room_until.get(&node) > Some(&now)
@@ -174,6 +176,7 @@ impl RaftCore {
         {
             return Some((HandoverReason::NoRoom, to));
         }
+
         if self.handover.is_due_for_slowness(now)
             && self.settled_configuration().is_some()
             && let Some(to) = self.faster_voter(now)
@@ -229,6 +232,7 @@ impl RaftCore {
         if !self.disk_stalls || !self.is_leader() {
             return;
         }
+
         if self.handover.term.stall_deadline.is_none() {
             if !self.quorum_has_better_disks(now) {
                 return;
@@ -242,6 +246,7 @@ impl RaftCore {
                 self.hand_over(now, HandoverReason::DiskStalls, to, out);
             }
         }
+
         if self.handover.term.stall_deadline <= Some(now) {
             self.time_out_transfer(out);
         }

@@ -59,6 +59,7 @@ impl RaftCore {
         if !leads && (self.is_transferring() || self.transfer.attempted) {
             return Some("transfers leadership and is no leader".to_owned());
         }
+
         let members = self.others.iter().filter(|_| leads);
         let mut wrong = members.filter_map(|who| match self.peers.get(&who.node) {
             Some(peer) => Some(format!("leads, and of {who} {}", peer.contradiction(last)?)),

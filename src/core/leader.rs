@@ -57,6 +57,7 @@ impl RaftCore {
         if now > self.heartbeat_due + self.settings.election_timeout_max {
             return self.step_down(now, "the process was paused", out);
         }
+
         let timeout = self.settings.election_timeout_max;
         let next_turn = now + self.settings.heartbeat_interval;
         for peer in self.peers.values_mut() {
@@ -68,13 +69,17 @@ impl RaftCore {
                 _ => {}
             }
         }
+
         if !self.quorum_is_active(now) {
             return self.step_down(now, self.why_no_quorum(now), out);
         }
+
         self.time_peers(now);
         self.step_down_if_stalled(now, out);
         self.tick_transfer(now, out);
         self.decide_handover(now, out);
+
+        // One of the steps above may have ended this leadership.
         if self.role != RaftRole::Leader {
             return;
         }
@@ -196,17 +201,20 @@ impl RaftCore {
             return;
         };
         let Some(epoch) = peer.control else { return };
+
         let (digest_index, digest) = self.digests.agreed();
         let heartbeat = Heartbeat {
             term: self.hard.term,
             epoch,
             seq: peer.control_seq,
+            // The commit stops at the peer's match index, since its later entries may differ from the leader's.
             commit: self.commit.min(peer.match_index),
             sent_at: now,
             read_id,
             digest_index,
             digest,
         };
+
         peer.control_seq += 1;
         peer.note_commit_sent(heartbeat.commit);
         self.send(node, Message::Heartbeat(heartbeat), None, out);
@@ -222,11 +230,13 @@ impl RaftCore {
         if reply.term == self.hard.term && self.role == RaftRole::Leader {
             self.time_heartbeat(now, from.node, reply.sent_at);
         }
+
         let last = self.log.last().index;
         let round = self.reads.round();
         let promised = Micros::from(reply.election_timeout_min_ms) * 1000;
         // From when the heartbeat was sent: the promise began later.
         let lease_until = self.lease_until(reply.sent_at.min(now), promised);
+
         if let Some(peer) = self.replying_peer(now, from, reply.term, reply.incarnation, out)
             && peer.control == Some(reply.epoch)
         {
@@ -261,6 +271,7 @@ impl RaftCore {
             self.enter_term(now, term, out);
             return None;
         }
+
         let member = self.configuration()?.members().any(|member| member.replica == from);
         let counts =
             self.role == RaftRole::Leader && term == self.hard.term && member && incarnation == from.incarnation;
@@ -279,6 +290,7 @@ impl RaftCore {
         // `conflict` is the last entry at which the logs may match. Before our start, it needs a snapshot.
         let lacks_start = ack.conflict.index < start.index || ack.conflict.term < start.term;
         let has_backlog = now < self.backlogged.until;
+
         let Some(peer) = self.replying_peer(now, from, ack.term, ack.incarnation, out) else {
             return;
         };
@@ -288,11 +300,14 @@ impl RaftCore {
         }
         peer.note_answer();
         peer.latency.catches_up |= ack.status == AppendStatus::Conflict && peer.sent_upto == 0;
+
         if ack.status == AppendStatus::Busy && peer.window.awaits(ack.seq) {
             peer.last_contact = now;
             peer.record_state(ack.state);
             return peer.wait_while_busy(retry_at);
         }
+
+        // An append that has timed out may still be answered, and then the entries that the peer holds count.
         if !peer.window.answered(now, ack.seq) {
             if ack.status == AppendStatus::Matched && ack.match_index <= last {
                 peer.matched_late(ack.seq, ack.match_index);
@@ -302,6 +317,7 @@ impl RaftCore {
         if has_backlog {
             peer.window.restart_timeout(now);
         }
+
         peer.last_contact = now;
         peer.record_state(ack.state);
         match ack.status {
@@ -354,8 +370,10 @@ impl RaftCore {
         let Some(peer) = self.peers.get_mut(&member.node) else {
             return;
         };
+
         peer.note_lag(now, last);
         peer.note_commit(now, commit);
+
         let Some(epoch) = peer.data else { return };
         let Some((next_send_at, room)) = peer.send_window(last, &self.settings) else {
             return;
@@ -363,11 +381,14 @@ impl RaftCore {
         if peer.answered != Some(member) || now < next_send_at {
             return;
         }
+
+        // Entries that were compacted away can reach the peer only in a snapshot.
         let prev_index = peer.prev_index();
         let seq = peer.data_seq;
         let Some(prev_term) = self.log.term_at(prev_index) else {
             return self.offer_snapshot(now, member.node, out);
         };
+
         let append =
             AppendEntries { term, epoch, seq, prev: LogId::new(prev_term, prev_index), commit, sent_at: now, count: 0 };
         let mut max_bytes = room.min(self.settings.max_append_bytes);
@@ -395,12 +416,14 @@ impl RaftCore {
             peer.refused = true;
             return;
         };
+
         peer.data_seq += 1;
         peer.note_commit_sent(self.commit.min(last));
         peer.sent(Inflight { seq, bytes, sent_at: now }, (last, end), retry_at + peer.latency.allowance.unwrap_or(0));
         if bytes > self.settings.max_inflight_bytes {
             peer.note_large_append(last);
         }
+
         // Of two incarnations with one node id, the one that answers.
         let answered = peer.answered;
         let others = self.others();

@@ -83,6 +83,7 @@ impl RaftCore {
         if reply.round != SURVEY_ROUND {
             return false;
         }
+
         if reply.incarnation == from.incarnation
             && let Some(survey) = self.survey_mut()
         {

@@ -47,6 +47,7 @@ impl RaftCore {
         if let Some(why) = changes.iter().find_map(|change| self.skip_refusal(now, change)) {
             return Err(ChangeError::Invalid(why));
         }
+
         let next = current.after(changes).map_err(ChangeError::Invalid)?;
         Ok(current.towards(next))
     }
@@ -75,6 +76,7 @@ impl RaftCore {
         if *index > self.commit || !self.has_committed_in_term() {
             return;
         }
+
         let current = Arc::clone(current);
         if current.outgoing.is_empty() && !current.is_voter(self.me) {
             self.leave_cluster(now, out);

@@ -350,6 +350,7 @@ impl RaftCore {
             failed: false,
             settings,
         };
+
         core.configuration_changed();
         core.restart_election_timer(now);
         core
@@ -370,6 +371,7 @@ impl RaftCore {
         if self.failed {
             return;
         }
+
         match input {
             Input::Tick => self.tick(now, out),
             Input::Message { from, message, entries } => {

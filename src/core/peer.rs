@@ -129,6 +129,7 @@ impl Peer {
             // The peer may run another program now.
             self.must_apply = None;
         }
+
         self.answered = Some(peer);
         self.hello = hello;
         match class {

@@ -77,6 +77,7 @@ impl RaftCore {
         if self.configurations.iter().any(|(at, _)| at == index) {
             return Some("that entry is an upgrade, which later commands need: mend the program");
         }
+
         let mut reachable = self.others.iter().filter_map(|who| self.active_peer(now, *who));
         if reachable.clone().any(|peer| peer.applied.is_some_and(|(applied, _)| applied >= *index)) {
             return Some(
@@ -87,6 +88,8 @@ impl RaftCore {
         if reachable.any(|peer| peer.may_be_importing() && peer.match_index >= *index) {
             return Some("a member may be importing that entry: try again once it has finished, or shut it down");
         }
+
+        // A skip needs a quorum of replicas that have stopped without applying the entry.
         let exact = Versions::unpack(self.feature_level()).level >= TELLS_STOP;
         let quorum = self.is_quorum_with(|peer| match peer.applied {
             Some((applied, ReplicaState::Quarantined)) if exact => applied == index.saturating_sub(1),

@@ -82,6 +82,7 @@ impl RaftCore {
         let Some(peer) = self.peers.get_mut(&to) else {
             return;
         };
+
         if transfers < MAX_TRANSFERS {
             peer.snapshot_offers = peer.snapshot_offers.saturating_add(1);
             let until = now + peer.answer_timeout(shortest);
@@ -119,9 +120,11 @@ impl RaftCore {
         };
         peer.last_contact = now;
         peer.note_answer();
+
         let Some(mark) = peer.snapshot_sent().filter(|mark| mark.id == ack.id) else {
             return;
         };
+
         let mut until = now + peer.answer_timeout(shortest);
         match ack.status {
             SnapshotStatus::Receiving => {
@@ -228,6 +231,7 @@ impl RaftCore {
             let ack = core.snapshot_ack(mark.id, 0, status);
             core.reply(from.node, ack, out);
         };
+
         if self.snapshots.is_installing() {
             return refuse(self, SnapshotStatus::Busy, out);
         }
@@ -237,6 +241,7 @@ impl RaftCore {
         if self.log_covers(mark.last) {
             return self.ack_covered(from, mark, out);
         }
+
         self.snapshots.install = Some(install);
         refuse(self, SnapshotStatus::Installing, out);
         out.push(Output::Restore { mark });
@@ -254,6 +259,7 @@ impl RaftCore {
             let text = format!("this leader lacks the committed entry {}", mark.last);
             return self.fail(text, out);
         }
+
         self.digests.forget_own();
         let after = self.install(&install, out);
         self.snapshots.stored = Some(mark);
@@ -269,14 +275,18 @@ impl RaftCore {
             let genesis = Some(install.genesis);
             self.persist(out, |write| write.genesis = genesis);
         }
+
         // Pending writes are of entries that are gone now.
         self.durable = self.durable.min(self.commit);
         for (_, end) in &mut self.writes {
             *end = (*end).min(self.commit);
         }
+
         self.log = TermRuns::new(last, last.index, Vec::new());
         let id = self.begin_write();
         out.push(Output::Install { id, last });
+
+        // A snapshot holds committed entries only, so they all match the leader's log.
         self.verified = self.verified.max(last.index);
         self.applied = self.applied.max(last.index);
         self.advance_commit(last.index, out);

@@ -135,6 +135,8 @@ impl RaftCore {
         if self.term_write.is_some() || !std::mem::take(&mut self.stretch.stores_vote) {
             return;
         }
+
+        // The timeout must outlast the worst of slow disks and links, late answers and repeated failures.
         let seen = &self.stretch;
         let longest = self.settings.election_timeout_max;
         // The voters' disks are taken to be like this one.
@@ -150,6 +152,7 @@ impl RaftCore {
         let (by, cause) = (self.settings.allowance(write + seen.answer_time), slower)
             .max((seen.late, StretchCause::LateAnswers))
             .max((backoff, StretchCause::Failures(failures)));
+
         self.stretch.begin_round(now);
         if write < self.settings.election_timeout_min {
             // The timeout that was drawn with the vote is still running.
@@ -157,6 +160,7 @@ impl RaftCore {
         } else {
             self.restart_election_timer(now)
         }
+
         self.stretch_election_timer(by, cause);
         if self.role == RaftRole::Candidate && self.campaign.transfer {
             self.election_deadline += TRANSFER_TIMEOUTS * longest;

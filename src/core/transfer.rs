@@ -57,6 +57,7 @@ impl RaftCore {
             let is_wanted = |node, _: &Peer| to.is_none_or(|to| to == node);
             self.best_voter(now, is_wanted).ok_or(TransferError::NoTarget)
         };
+
         match target {
             Ok((target, peer)) => {
                 let time = self.time_for_transfer(now, peer);
@@ -131,6 +132,7 @@ impl RaftCore {
         let Some(attempt) = &mut self.transfer.attempt else {
             return;
         };
+
         let target = attempt.target;
         let holds_all = self.peers.get(&target.node).is_some_and(|peer| peer.match_index == last.index);
         // With a stalled disk, this node could not learn from its successor what became of uncommitted commands.

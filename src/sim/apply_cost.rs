@@ -33,6 +33,7 @@ impl<S: StateMachine> Process<S> {
         if !core.is_leader() || core.term() != previous.term || self.reported_jobs < 3 {
             return Ok(());
         }
+
         let appended = self.chain.0.get(previous.index as usize..).unwrap_or(&[]);
         let Some(last) = appended.iter().rposition(|entry| entry.command.is_some()) else {
             return Ok(());

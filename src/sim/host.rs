@@ -237,16 +237,19 @@ impl<S: StateMachine> Host<S> {
         let stepper = medium.stepper();
         let log =
             LogStorage::open_checked(medium, identity(id), self.limits.log_options()).map_err(StartFailure::Log)?;
+
         let mut state = ReplicaState::with_limits(machine, SESSION_LIMITS);
         let restored = restore_replica(&log, &mut state, identity(id), self.knows_level);
         let restored = restored
             .map_err(|why| why.to_string())
             .map_err(|why| if why.contains(TOO_OLD) { StartFailure::TooOld(why) } else { StartFailure::State(why) })?;
+
         self.life = life;
         self.disk_faults = false;
         self.failed_starts = 0;
         let me = ReplicaId::new(id, log.incarnation());
         self.incarnation = Some(me.incarnation);
+
         let facts = restored.facts(log.meta_seq(), format!("node-{id}"), String::new());
         let network = network.attach(me, life, facts.clone());
         let made = NodeParts { me, nodes, log, network, facts, restored, knows_level: self.knows_level };
@@ -255,6 +258,7 @@ impl<S: StateMachine> Host<S> {
         let snapshots = Queue::default();
         let folder = SnapshotFolder::new(made.log.files());
         let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots), rates);
+
         self.process = Some(Box::new(Process {
             me,
             applier: Applier::alone(Arc::clone(&context)),
@@ -395,11 +399,13 @@ impl NodeParts {
         let listed =
             others.iter().map(|&node| PeerAddress { node, incarnation: None, address: format!("node-{node}") });
         let listed = listed.collect();
+
         let config = RaftConfig { node_id: self.me.node, ..RaftConfig::default() };
         let settings = simulated(settings(&config, self.me));
         let mut core = self.restored.core(self.me, settings, founding, 1);
         core.set_features((LOWEST_LEVEL, self.knows_level));
         core.set_hand_over_when_slow(rates.hand_over_when_slow > 0);
+
         Driver::new(Parts {
             core,
             log: self.log,

@@ -26,6 +26,7 @@ impl<W: Workload> World<W> {
             self.waiting_strikes.push(*strike);
             return Ok(());
         };
+
         let other = 1 + (node - 1 + strike.other) % nodes;
         let state = self.host(node).state();
         let done = match strike.fault {
@@ -60,6 +61,7 @@ impl<W: Workload> World<W> {
             }
             _ => self.disturb(strike, node, other),
         };
+
         if done {
             if self.host(node).process.is_none() {
                 self.check_survival()?;
@@ -179,6 +181,7 @@ impl<W: Workload> World<W> {
             }
             _ => {}
         }
+
         let host = self.host(node);
         match strike.fault {
             FaultKind::Pause => {
@@ -229,6 +232,7 @@ impl<W: Workload> World<W> {
         let Some(host) = self.running(node) else {
             return false;
         };
+
         if W::Machine::ON_DISK && !lie && draw & 1 << 20 != 0 {
             // A transaction, a sync or a step of an import.
             host.store.fail_after(draw % 8)
@@ -310,12 +314,14 @@ impl<W: Workload> World<W> {
         let Some((file, size)) = self.file_to_damage(node, anywhere, strike.draw >> 8) else {
             return Ok(false);
         };
+
         let mut before = None;
         if !running {
             self.crash(node, Crash::PowerCut);
             before = Some(self.disk_image(node)?);
             self.schedule.add(self.now + 1_000 + strike.long, Event::Start(node));
         }
+
         let host = self.host(node);
         let mut draw = strike.draw >> 16;
         for _ in 0..1 + strike.draw % 3 {
@@ -323,6 +329,7 @@ impl<W: Workload> World<W> {
             host.disk.rot(&file, at.min(size - 1), 1 << (draw % 8));
             draw = draw.rotate_left(21).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         }
+
         host.damage = match before {
             Some(before) if anywhere => Damage::BitRotAnywhere(before),
             before => Damage::BitRot(before),

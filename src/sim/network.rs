@@ -311,15 +311,18 @@ impl Links {
         if !from.accepts(to) {
             return;
         }
+
         self.next_epoch += 1;
         let epoch = self.next_epoch;
         let life = from.life;
         let replica = to.replica;
         let facts = PeerFacts { facts: to.facts.clone(), remote: None };
+
         let latency = self.rates.latency.clone();
         let now = self.now;
         let at = now + 1 + self.link(dialler, peer).random.within(&latency);
         let peer_life = self.ports.get(&peer).map_or(0, |port| port.life);
+
         let stream = Stream { epoch, dialler: life, peer: peer_life, arrives: [at, at] };
         self.streams.insert(key, stream);
         let event = NetworkEvent::Up { peer: replica, class, epoch, facts };
@@ -354,6 +357,7 @@ impl Links {
         let now = self.now;
         let rates = self.rates.clone();
         self.archive(from, to, received);
+
         let link = self.link(from.node, to);
         let class = key.2 as usize;
         let cut = link.cut_until[class] > now;
@@ -363,11 +367,13 @@ impl Links {
         let long = link.happens(rates.delay);
         let twice = link.happens(rates.duplicate);
         let unordered = link.happens(rates.reorder);
+
         let random = &mut link.random;
         let mut at = now + 1 + random.within(&rates.latency);
         at += if long { random.below(300_000) } else { 0 };
         at += if slow { random.within(&SLOW_DELAY) } else { 0 };
         let again = at + random.below(50_000);
+
         for (fault, happened) in [
             (FaultKind::Drop, lost),
             (FaultKind::Delay, long),
@@ -378,10 +384,12 @@ impl Links {
                 self.faults.count(fault);
             }
         }
+
         if lost || cut {
             return;
         }
         at = at.max(clogged);
+
         let Some(stream) = self.streams.get_mut(&key) else {
             return;
         };
@@ -391,6 +399,7 @@ impl Links {
             at = at.max(*arrives);
             *arrives = at;
         }
+
         let epoch = stream.epoch;
         let life = if key.0 == to { stream.dialler } else { stream.peer };
         for at in std::iter::once(at).chain(twice.then_some(again)) {
@@ -408,16 +417,19 @@ impl Links {
         if self.rates.replay == 0 {
             return;
         }
+
         if self.archive.len() == ARCHIVE {
             self.archive.pop_front();
         }
         self.archive.push_back(Archived { from, to: replica, received: received.clone() });
+
         let rate = self.rates.replay;
         let many = self.archive.len() as u64;
         let link = self.link(from.node, to);
         if !link.happens(rate) {
             return;
         }
+
         let nth = link.random.below(many);
         let wait = link.random.below(50_000);
         let Some(old) = self.archive.get(nth as usize) else {
@@ -427,6 +439,7 @@ impl Links {
         let Some(port) = port.filter(|port| port.replica == old.to) else {
             return;
         };
+
         let to = old.to.node;
         let event = message_event(old.from, &old.received);
         self.deliver(self.now + 1 + wait, (to, port.life), None, event);
@@ -470,6 +483,7 @@ impl RaftNetwork for Endpoint {
     fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) -> SendOutcome {
         let mut state = self.network.state();
         state.sent.push((to, *message));
+
         let class = message.class();
         let request = !message.is_reply();
         let key = if request { (self.me.node, to, class) } else { (to, self.me.node, class) };
@@ -487,6 +501,7 @@ impl RaftNetwork for Endpoint {
         if request && class == Class::Data && state.refuses(key, epoch) {
             return SendOutcome::Full;
         }
+
         let own = state.frame_limits(self.me.node);
         let theirs = state.frame_limits(to);
         match through_the_codec(message, body, own) {

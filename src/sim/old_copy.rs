@@ -38,6 +38,7 @@ impl<W: Workload> World<W> {
         if self.healed || !sound || !self.may_damage(node) || !self.would_be_revealed(&copy) {
             return;
         }
+
         let state = self.host(node).state();
         self.crash(node, Crash::PowerCut);
         let host = self.host(node);
@@ -45,6 +46,7 @@ impl<W: Workload> World<W> {
         host.store = copy.store;
         host.repairing = true;
         host.loss = Some(Loss::Unnoticed);
+
         self.invariants.mark_vote_lost(copy.of);
         self.counted.faults.count_in(FaultKind::OldCopy, state);
         self.record(|| format!("node {node} gets a copy that ends at {}", copy.last));

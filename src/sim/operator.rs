@@ -27,6 +27,7 @@ impl<W: Workload> World<W> {
         let Some(leader) = self.leader().filter(|_| !self.change_in_flight(index)) else {
             return Ok(false);
         };
+
         let change = match strike.fault {
             FaultKind::Join => self.join_change(&current, node, strike.draw),
             FaultKind::Replace => self.replace_change(&current, node),
@@ -41,6 +42,7 @@ impl<W: Workload> World<W> {
         let Some(change) = change else {
             return Ok(self.empty_removed(&current, strike, node));
         };
+
         self.record(|| format!("node {leader} is asked for {change:?}"));
         let expected = strike.draw.is_multiple_of(3).then_some(index);
         self.request_change(leader, expected, change);
@@ -208,6 +210,7 @@ impl<W: Workload> World<W> {
         let Some(index) = self.stopped_at() else {
             return;
         };
+
         let skipped = self
             .invariants
             .committed_configuration()
@@ -218,6 +221,7 @@ impl<W: Workload> World<W> {
             }
             return;
         }
+
         // Until a node has received the skip, it stops at the entry at every start.
         let stopped = |host: &&Host<W::Machine>| {
             host.process.as_deref().is_some_and(|process| {
@@ -280,6 +284,7 @@ impl<W: Workload> World<W> {
         if !damaged || !chosen {
             return false;
         }
+
         let host = self.host(node);
         let Ok(plan) = plan_repair(&host.disk) else {
             return false;
@@ -288,6 +293,7 @@ impl<W: Workload> World<W> {
             host.disk.fail_after(draw % REPAIR_STEPS);
         }
         let done = repair(&host.disk, &plan, &format!("{stamp:x}"));
+
         let crash = match draw >> 8 & 3 {
             // After a power cut, half a repair may look like a torn end.
             _ if done.is_err() => Crash::Kill,
@@ -296,10 +302,12 @@ impl<W: Workload> World<W> {
             _ => Crash::PowerCut,
         };
         host.disk.crash(crash);
+
         host.repairing = true;
         if let Some(replica) = host.replica() {
             self.invariants.mark_repaired(replica, before.map(Arc::clone));
         }
+
         self.counted.repairs += u64::from(done.is_ok());
         self.record(|| {
             let kept = plan.kept;
@@ -317,6 +325,7 @@ impl<W: Workload> World<W> {
         let me = process.me;
         let repairs = process.driver.core().is_repairing();
         let noticed = process.driver.core().announces_repair();
+
         let host = self.host(at.node);
         if noticed && host.loss.is_some() {
             host.loss = Some(Loss::UnderRepair);
@@ -324,6 +333,7 @@ impl<W: Workload> World<W> {
         if !host.repairing || repairs || host.loss == Some(Loss::Unnoticed) {
             return Ok(());
         }
+
         host.repairing = false;
         host.loss = None;
         self.invariants.lost_replicas.remove(&me);

@@ -46,6 +46,7 @@ impl<W: Workload> World<W> {
             let many = 2 + random.below(all.saturating_sub(3));
             return Some(some_of(nodes, many, &mut random));
         }
+
         let leader = self.leader()?;
         let configuration = self.leaders_configuration()?;
         let numbers = |set: &[MemberInfo]| -> Vec<NodeId> { set.iter().map(|member| member.replica.node).collect() };
@@ -55,6 +56,7 @@ impl<W: Workload> World<W> {
         let without = |one: &[NodeId], other: &[NodeId]| -> Vec<NodeId> {
             one.iter().filter(|node| !other.contains(node)).copied().collect()
         };
+
         let mut side = match strike.fault {
             FaultKind::SplitLearners => without(&learners, &voters),
             FaultKind::SplitJoint if before.is_empty() => return None,
@@ -67,6 +69,7 @@ impl<W: Workload> World<W> {
                 some_of(others, many, &mut random)
             }
         };
+
         if strike.fault == FaultKind::SplitLearners && side.is_empty() {
             return None;
         }

@@ -176,12 +176,14 @@ impl Plan {
         let spares = if random.chance(500) { 2 } else { 0 };
         let all = (nodes + spares) as u64;
         let chaos = options.chaos_us;
+
         let mut rates = Rates::draw(&mut random, chaos);
         rates.draw_snapshots(&mut Random::named(seed, "snapshots", 0));
         rates.draw_work(&mut Random::named(seed, "work", 0));
         rates.draw_apply_cost(&mut Random::named(seed, "apply cost", 0));
         rates.draw_slowness(&mut Random::named(seed, "slowness", 0));
         rates.draw_forwarding(&mut Random::named(seed, "forwarding", 0));
+
         let mut strikes = strikes(&mut random, all, chaos);
         let mut random = Random::named(seed, "diverge", 0);
         if random.chance(300) {
@@ -192,6 +194,7 @@ impl Plan {
             let target = Target::Leader;
             strikes.push(once(FaultKind::Poison, target, &mut random, chaos));
         }
+
         let mut random = Random::named(seed, "sides", 0);
         if random.chance(400) {
             strikes.extend(role_partitions(&mut random, all, chaos));
@@ -201,6 +204,7 @@ impl Plan {
         if random.chance(300) {
             strikes.extend(stalled_power_cuts(&mut random, nodes as u64, chaos));
         }
+
         let mut random = Random::named(seed, "installs", 0);
         if rates.snapshot_every > 0 {
             strikes.extend((0..random.below(4)).map(|_| at_install(&mut random, chaos)));
@@ -213,12 +217,14 @@ impl Plan {
         if random.chance(200) {
             strikes.extend((0..3).map(|_| old_copy(&mut random, nodes as u64, chaos)));
         }
+
         let mut random = Random::named(seed, "slow nodes", 0);
         rates.hand_over_when_slow = random.chance(600).into();
         rates.slow_leader = random.chance(200).into();
         if random.chance(250) {
             strikes.push(throttled_leader(&mut random, chaos));
         }
+
         Self { seed, nodes, spares, chaos_us: chaos, truth_every: options.truth_every, rates, strikes }
     }
 
@@ -240,6 +246,7 @@ impl Rates {
             full: rate(random, 100),
             latency: slow(random, 8_000),
         };
+
         let rarest = chaos / MOST_COMMANDS;
         let proposals = slow(random, 20_000);
         Self {
@@ -433,6 +440,7 @@ fn strikes(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike> {
     let kinds = FaultKind::ALL.iter().copied().filter(|kind| *kind >= FaultKind::Cut && !DRAWN_APART.contains(kind));
     let kinds: Vec<_> = kinds.filter(|_| random.chance(500)).collect();
     let pace = random.pick(&PACES).unwrap_or(150_000);
+
     let mut strikes = Vec::new();
     let mut at = 1_000;
     while at < chaos {
@@ -548,10 +556,12 @@ impl FromStr for Plan {
             rates: Rates { snapshots: 50..1_000, work: 0..1, ..Rates::default() },
             strikes: Vec::new(),
         };
+
         for (line, text) in (1..).zip(text.lines()) {
             let words: Vec<_> = text.split_whitespace().collect();
             plan.read(&words).map_err(|why| ScriptError { line, why })?;
         }
+
         let why = if !(1..=9).contains(&plan.nodes) {
             "`nodes` must be from 1 to 9"
         } else if ranges(&mut plan.rates).iter().any(|(_, range)| range.is_empty()) {

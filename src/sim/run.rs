@@ -54,6 +54,7 @@ pub fn simulate_plan<W: Workload>(workload: W, plan: &Plan) -> Result<Report, Bo
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Err(format!("no_panic: {}", text.unwrap_or_default()))
     });
+
     let report = world.report();
     result.map(|()| report.clone()).map_err(|what| {
         Box::new(Failure {
@@ -70,6 +71,7 @@ impl<W: Workload> World<W> {
     fn phases(&mut self) -> Result<(), String> {
         self.run(self.plan.chaos_us, |_| false)?;
         self.heal();
+
         self.check_divergence_found()?;
         self.check_poison_skipped()?;
         if self.invariants.committed() > 0 {
@@ -78,6 +80,7 @@ impl<W: Workload> World<W> {
         if self.plan.seed.is_multiple_of(STALL_LEADER_EVERY) {
             self.check_stalled_leader_replaced()?;
         }
+
         self.rates.work = 0..1;
         self.check_convergence()?;
         self.check_feature_level()?;
@@ -90,6 +93,7 @@ impl<W: Workload> World<W> {
         if self.plan.seed.is_multiple_of(LOSE_VOTERS_EVERY) {
             self.check_changes_keep_quorum()?;
         }
+
         self.clients.check_order(&self.invariants)?;
         self.clients.check_history(&self.invariants)
     }
@@ -99,6 +103,7 @@ impl<W: Workload> World<W> {
         self.network.set_rates(self.rates.links.clone());
         self.quiet_until = 0;
         self.waiting_strikes.clear();
+
         let now = self.now;
         let nodes = self.hosts.len() as NodeId;
         for host in &mut self.hosts {
@@ -107,6 +112,7 @@ impl<W: Workload> World<W> {
             host.throttled_until = 0;
             host.apply_delay = 0;
         }
+
         for node in 1..=nodes {
             self.schedule.add(now + 1, Event::Start(node));
         }
@@ -166,6 +172,7 @@ impl<W: Workload> World<W> {
         if serving.len() < majority || !configuration.promotions.is_empty() {
             return None;
         }
+
         while serving.len() > majority {
             let nth = self.chooser.below(serving.len() as u64) as usize;
             serving.swap_remove(nth);
@@ -176,6 +183,7 @@ impl<W: Workload> World<W> {
                 self.crash(node, Crash::Kill);
             }
         }
+
         self.record(|| format!("only nodes {serving:?} run"));
         Some(serving)
     }
@@ -200,9 +208,11 @@ impl<W: Workload> World<W> {
         let Some(living) = self.keep_bare_quorum() else {
             return Ok(());
         };
+
         let wrong = living[self.chooser.below(living.len() as u64) as usize];
         let mistake = [Change::Remove, Change::Demote][self.chooser.below(2) as usize];
         self.try_change(mistake(wrong))?;
+
         for lost in self.kept_down.clone() {
             let give_up = self.now + LIVENESS_TIMEOUT;
             let is_member = |world: &Self| {
@@ -216,6 +226,7 @@ impl<W: Workload> World<W> {
                 self.try_change(Change::Remove(lost))?;
             }
         }
+
         self.proposing = true;
         self.check_answers_within(LIVENESS_TIMEOUT, "changes_keep_quorum: the rest")?;
         self.proposing = false;
@@ -286,14 +297,17 @@ impl<W: Workload> World<W> {
         let Some(node) = self.replaceable_leader() else {
             return Ok(());
         };
+
         self.rates.slow_down(1);
         self.network.set_rates(self.rates.links.clone());
         self.record(|| "disks or links are slow".to_owned());
+
         self.proposing = true;
         self.kept_down.push(node);
         self.crash(node, Crash::Kill);
         self.check_answers_within(SLOW_FAILOVER, "liveness: a slow cluster")?;
         let elected = (self.leader(), self.invariants.elections());
+
         // With all nodes back, the others could do without the leader's disk.
         self.kept_down.clear();
         self.schedule.add(self.now + 1, Event::Start(node));
@@ -303,6 +317,7 @@ impl<W: Workload> World<W> {
             let roles = self.roles();
             return Err(format!("stable_leader: a slow cluster lost its leader: {roles}"));
         }
+
         self.heal();
         self.proposing = false;
         self.check_soon("convergence: the nodes do not become equal", Self::has_converged)
@@ -372,6 +387,7 @@ impl<W: Workload> World<W> {
                 )
             }
         };
+
         let roles: Vec<_> = self.hosts.iter().map(role).collect();
         format!(
             "{}; {} wait, {} in sessions",

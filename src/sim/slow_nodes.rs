@@ -49,6 +49,7 @@ impl<W: Workload> World<W> {
             // The leader may have handed over during the faults, or a disk is yet to fail.
             return Ok(());
         }
+
         let node = at.node;
         if self.plan.seed.is_multiple_of(2) {
             self.throttle(node, Micros::MAX);
@@ -57,6 +58,7 @@ impl<W: Workload> World<W> {
         }
         self.record(|| format!("node {node} leads and is slow"));
         self.proposing = true;
+
         let has_noticed = |world: &Self| {
             let process = process_on(&world.hosts, node);
             process.is_some_and(|(_, process)| process.context.published().slow.is_some())
@@ -64,6 +66,7 @@ impl<W: Workload> World<W> {
         if !self.run(self.now + DETECTION_TIME, has_noticed)? {
             return Err(format!("slow_leader: node {node} does not notice: {}", self.roles()));
         }
+
         let (must_leave, time, wrong) = match self.rates.hand_over_when_slow {
             0 => (false, STAYING_TIME, "is replaced without the setting"),
             _ => (true, HANDOVER_TIME, "does not hand over"),
@@ -72,6 +75,7 @@ impl<W: Workload> World<W> {
         if self.run(self.now + time, is_replaced)? != must_leave {
             return Err(format!("slow_leader: node {node} {wrong}: {}", self.roles()));
         }
+
         self.heal();
         self.check_answers_within(HANDOVER_TIME, "slow_leader: the cluster")?;
         self.proposing = false;

@@ -56,6 +56,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
     ) -> Result<Self, String> {
         let hub = InProcessHub::default();
         let mut cluster = Self { nodes: Vec::new(), now: 1, leader: 0, last: 0 };
+
         for id in 1..=nodes {
             let inbox: Arc<Inbox> = Arc::default();
             let medium = medium(id, log_sink(&inbox));
@@ -71,6 +72,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
                 queues: Queues::default(),
             });
         }
+
         let leads = |node: &Node<S, M>| node.node.driver.core().is_leader();
         cluster.run("elects no leader", |cluster| cluster.nodes.iter().any(leads))?;
         cluster.leader = cluster.nodes.iter().position(leads).unwrap_or_default();
@@ -92,6 +94,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             self.nodes[self.leader].node.context.inbox.propose(proposal);
             answers.push(answer);
         }
+
         let mut responses = Vec::with_capacity(commands.len());
         let mut answers = answers.into_iter().peekable();
         self.run("does not commit", |_| {
@@ -107,6 +110,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             }
             true
         })?;
+
         self.last = self.nodes[self.leader].node.context.applied_index();
         let responses: Result<Vec<_>, _> = responses.into_iter().collect();
         responses.map_err(|error| error.to_string())
@@ -169,6 +173,7 @@ mod tests {
         let disks = [(); 3].map(|()| MemoryDisk::new());
         let medium = |node: NodeId, sink| Memory::new(&disks[node as usize - 1], sink);
         let mut cluster = SteadyCluster::start(3, &options, RouterStateMachine::new, medium).expect("a leader");
+
         for round in 2..=4 {
             let commands: Vec<_> = (0..100).map(|nth| RouterCommand::sized(round * 100 + nth, 100, 128)).collect();
             let responses = cluster.commit(&commands).expect("committed");
@@ -176,6 +181,7 @@ mod tests {
             assert_eq!(responses.len(), 100);
             assert!(responses.iter().all(|response| applied(&response.outcome)));
         }
+
         let digest = cluster.settle().expect("equal");
         for Node { node, .. } in &cluster.nodes {
             let applied = node.applied();

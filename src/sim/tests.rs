@@ -168,6 +168,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         if plan.rates.proposals.start < by_tier(50_000, 0) {
             continue;
         }
+
         let machine = text.lines().find_map(|line| line.strip_prefix("# machine "));
         let ran = match machine {
             Some("registers") => simulate_plan(RegisterWorkload, &plan),
@@ -180,6 +181,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         }
         run_here += 1;
     }
+
     assert!(run_here > 0);
 }
 
@@ -260,13 +262,16 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
     let mut strikes = [(FaultKind::Kill, Target::Node(1)); 12];
     strikes[..3].fill((FaultKind::Isolate, Target::Node(2)));
     let plans = by_tier(vec![quiet(1, &strikes)], busy.collect());
+
     let failure = plans.into_iter().find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
     assert_eq!(failure.kind(), "state_machine_safety", "{failure}");
+
     let small = shrink(&workload, &failure, by_tier(3, 60));
     assert_eq!(small.kind(), "state_machine_safety", "{small}");
     let few = failure.plan.strikes() / 4;
     assert!(small.plan.strikes() < few, "{}", small.plan);
+
     let again = simulate_plan(workload.clone(), &small.plan).expect_err("it still fails");
     assert_eq!(again.kind(), "state_machine_safety");
 }
@@ -279,6 +284,7 @@ fn quiet(seed: u64, strikes: &[(FaultKind, Target)]) -> Plan {
     plan.rates.heal();
     plan.rates.snapshot_every = 0;
     plan.rates.slow_leader = 0;
+
     let at = (0..).map(|nth| 2_000_000 + nth * 400_000);
     plan.chaos_us = 5_000_000;
     let strikes = at.zip(strikes).map(|(at, (fault, target))| Strike {

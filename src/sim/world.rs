@@ -81,6 +81,7 @@ impl<W: Workload> World<W> {
         } else {
             limits.old_level()
         };
+
         let mut world = Self {
             limits,
             network: Network::new(seed, plan.rates.links.clone()),
@@ -107,6 +108,7 @@ impl<W: Workload> World<W> {
             workload,
             plan,
         };
+
         for node in 1..=all {
             let at = 1 + Random::named(seed, "start", node).below(500_000);
             world.schedule.add(at, Event::Start(node));
@@ -140,6 +142,7 @@ impl<W: Workload> World<W> {
             elections: self.invariants.elections(),
             ..self.counted.clone()
         };
+
         report.faults.add(&self.network.faults());
         report.faults.count_forwarded(ForwardResult::NoResponse, self.clients.without_response);
         report
@@ -222,12 +225,14 @@ impl<W: Workload> World<W> {
         if self.kept_down.contains(&node) || self.running(node).is_some() {
             return Ok(());
         }
+
         let machine = self.workload.machine_on(&self.hosts[node as usize - 1].store);
         let machine = machine.map_err(|why| format!("the store of node {node}: {why}"))?;
         let network = self.network.clone();
         let rates = self.rates.clone();
         let host = self.host(node);
         let fault = host.damage.is_some() || host.disk_faults || host.full_until > now;
+
         match host.start(now, nodes, machine, &network, &rates) {
             Ok(()) => self.started(node),
             Err(error) if (host.damage.is_some() || host.repairing) && error.is_damage() => {
@@ -278,12 +283,14 @@ impl<W: Workload> World<W> {
             self.counted.faults.count_in(FaultKind::ClockRate, state);
         }
         self.record(|| format!("node {node} starts, life {life}"));
+
         // The replica's state is rebuilt from its log.
         self.invariants.diverged.remove(&who);
         self.check_log(at)?;
         if self.check_recovered(at)? {
             return Ok(());
         }
+
         self.schedule_driver(at, 0);
         self.schedule_tasks(at);
         Ok(())
@@ -304,6 +311,7 @@ impl<W: Workload> World<W> {
             }
             Damage::None => return Ok(false),
         };
+
         let process = self.live(at);
         let image = Image { hard: process.driver.core().hard_state(), chain: process.chain.clone(), repairing: false };
         let lacks = image.lacks_of(before);
@@ -314,6 +322,7 @@ impl<W: Workload> World<W> {
         if !lied && image.exceeds(before) {
             return Err(format!("log_recovery: node {} has entries that were never on its disk", at.node));
         }
+
         if lacks {
             self.record(|| format!("node {} lacks what it had promised", at.node));
             let image = if lied { None } else { Some(Arc::clone(before)) };
@@ -364,15 +373,18 @@ impl<W: Workload> World<W> {
             self.schedule.add(until, Event::Wake(at));
             return Ok(());
         }
+
         process.wake_at = Micros::MAX;
         let previous = process.driver.core().last();
         process.burst(now, skew);
         let deadline = process.global(process.deadline);
         // The real event loop wakes up at least once a second.
         let wait = deadline.saturating_sub(now).clamp(1, 1_000_000);
+
         self.schedule_driver(at, wait - 1);
         self.schedule_deliveries();
         self.check_step(at)?;
+
         let cost = self.rates.apply_cost;
         // The state machine's own commands are always admitted.
         if !self.workload.proposes_by_itself()
@@ -394,6 +406,7 @@ impl<W: Workload> World<W> {
         let Some(process) = host.process.as_deref_mut().filter(|_| live) else {
             return;
         };
+
         let slowness = if host.slow_until > now { 100 } else { 1 };
         let random = &mut host.random;
         let mut new = Vec::new();
@@ -403,6 +416,7 @@ impl<W: Workload> World<W> {
                 continue;
             }
             process.busy.push(task);
+
             let (range, stalled, slowness, large) = match task {
                 Task::Disk(Lane::Sync) => {
                     // Term and vote have two copies, which are synced one after the other.
@@ -427,6 +441,7 @@ impl<W: Workload> World<W> {
             let wait = stalled + random.within(range) * slowness + work;
             new.push((wait, Event::Task(at, task)));
         }
+
         for (wait, event) in new {
             self.schedule.add(now + 1 + wait, event);
         }
@@ -444,6 +459,7 @@ impl<W: Workload> World<W> {
             self.schedule.add(until, Event::Task(at, task));
             return Ok(());
         }
+
         if let (Task::Apply, Some(cost)) = (task, cost) {
             process.report_job(cost);
         }
@@ -452,6 +468,7 @@ impl<W: Workload> World<W> {
             self.check_applied(at)?;
             self.poll(at)?;
         }
+
         self.schedule_tasks(at);
         self.schedule_driver(at, 0);
         Ok(())
@@ -502,8 +519,10 @@ impl<W: Workload> World<W> {
         if !self.proposing || self.now < self.quiet_until || self.clients.waiting() >= 200 {
             return Ok(());
         }
+
         self.read()?;
         self.act_in_session()?;
+
         let nodes = self.hosts.len() as u64;
         let drawn = 1 + self.clients.random.below(nodes);
         let to_anyone = self.clients.random.chance(100);
@@ -529,6 +548,7 @@ impl<W: Workload> World<W> {
         let Some((at, process)) = process_on(&self.hosts, node) else {
             return Ok(());
         };
+
         let times = (now, process.local(now));
         let workload = &self.workload;
         let invariants = &mut self.invariants;
@@ -551,6 +571,7 @@ impl<W: Workload> World<W> {
         if process.paused_until > now {
             return Ok(());
         }
+
         let local = process.local(now);
         self.clients.read(&process.context, at.life, local);
         self.schedule_driver(at, 0);

@@ -95,6 +95,7 @@ impl<S: StateMachine> TestCluster<S> {
             builder: Arc::new(builder),
             machine: Box::new(machine),
         };
+
         for id in 1..=nodes {
             started(id, cluster.launch(id).await);
         }
@@ -341,6 +342,7 @@ impl<S: StateMachine> TestCluster<S> {
         let id = self.hosts.all().into_keys().next_back().unwrap_or(0) + 1;
         let node = self.start_blank(id).await;
         let me = node.status().id;
+
         let begun = Instant::now();
         let mut refusal = None;
         loop {
@@ -349,6 +351,7 @@ impl<S: StateMachine> TestCluster<S> {
             if committed.is_some_and(|(_, members)| members.is_voter(me) && members.outgoing.is_empty()) {
                 return node;
             }
+
             if let Some(member) = leader.waiting_nodes().into_iter().find(|member| member.replica == me) {
                 let changes = vec![Change::AddVoter(member)];
                 refusal = leader.change_members(changes, ChangeOptions::default()).await.err();
@@ -370,11 +373,13 @@ impl<S: StateMachine> TestCluster<S> {
         if digests.iter().any(|&(_, digest)| conflicts(digest)) {
             assert_equal("digests", digests, "");
         }
+
         let states = self.states().await;
         if states.iter().any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0) {
             return;
         }
         drop(states);
+
         let begun = Instant::now();
         loop {
             let mut indexes = Vec::new();
@@ -386,6 +391,7 @@ impl<S: StateMachine> TestCluster<S> {
                 indexes.push(cut.id.index);
                 hashes.push((node.id(), hash.digest128()));
             }
+
             if indexes.iter().all(|index| *index == indexes[0]) {
                 return assert_equal("hashes of their snapshots", hashes, EQUAL_STATES_DIFFER);
             }
@@ -414,6 +420,7 @@ impl<S: StateMachine> TestCluster<S> {
         let disk = self.hosts.set(id, None);
         disk.crash(Crash::Kill);
         self.hub.isolate(id, false);
+
         let mut builder = (self.builder)(RaftConfig {
             node_id: id,
             election_timeout_min_ms: 500,
@@ -424,6 +431,7 @@ impl<S: StateMachine> TestCluster<S> {
         let settings = self.settings(id);
         let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));
+
         let node = builder.start_in_memory(replica, settings, disk, hub).await?.into_typed();
         self.hosts.set(id, Some(Arc::new(node.clone())));
         Ok(node)
@@ -466,6 +474,7 @@ impl<S: StateMachine> TestCluster<S> {
             let members = leader.members()?;
             let mut nodes = self.hosts.running();
             nodes.retain(|node| members.members().any(|one| one.replica == node.status().id));
+
             let mut has_all = status.last.term == status.term;
             for node in nodes.iter().map(|node| node.status()) {
                 if let Some(why) = node.failure {

@@ -90,11 +90,13 @@ where
         let payloads = commands.iter().enumerate().map(encode::<S>);
         let mut this =
             Self { new, read, payloads: payloads.collect::<Checked<_>>()?, responses: Vec::new(), states: Vec::new() };
+
         Rule::Determinism.guard("while it applied the commands", || this.record())?;
         assert!(
             this.states.iter().any(|state| state.0 != this.states[0].0),
             "give commands that change the state, and a function that reads it"
         );
+
         std::thread::sleep(PAUSE);
         Rule::Determinism
             .guard("in a second run", || this.replay(&mut this.after(0)?, 0, Rule::Determinism, "in a second run"))?;
@@ -104,6 +106,7 @@ where
         if S::TELLS_CHANGES {
             Rule::Watch.guard("with a watcher", || this.watch())?;
         }
+
         let last = this.payloads.len();
         let places = (0..last).step_by(last.div_ceil(PLACES)).chain([last]);
         for count in places.clone() {
@@ -232,6 +235,7 @@ where
         Rule::Snapshot.works("write", watched.machine.freeze().write(&mut bytes))?;
         let result = with_second_pass(|_| restored.restore(&mut bytes.as_slice()));
         Rule::Snapshot.works("restore", result)?;
+
         let mut at = ApplyContext { term: 2, ..context(count) };
         let times = (0..=DOUBLINGS).map(move |nth| at.time_us + (1_000_000 << nth));
         let first_due = |machine: &S| times.clone().find(|time| machine.due(*time).is_some());
@@ -252,6 +256,7 @@ where
         watched.begin_term(&at)?;
         restored.begin_term_and_tell(&at, &mut Changes::disabled());
         same("`begin_term`", &restored, &watched.machine)?;
+
         for time_us in times {
             if let Some(payload) = due(&watched.machine, time_us)? {
                 at.index += 1;
@@ -272,11 +277,13 @@ where
             at.index += 1;
             at
         };
+
         for by in [Overtaker::Itself, Overtaker::Term, Overtaker::Commands] {
             let mut watched = Watched::new(self.after(count)?)?;
             let Some(payload) = due(&watched.machine, time_us)? else {
                 continue;
             };
+
             match by {
                 Overtaker::Itself => drop(watched.apply(&next(), &payload, DUE)?),
                 Overtaker::Term => watched.begin_term(&next())?,
@@ -289,6 +296,7 @@ where
             if watched.machine.due(time_us).is_some() {
                 continue;
             }
+
             let records = watched.copy.clone();
             let before = self.state(&watched.machine).0;
             watched.apply(&next(), &payload, DUE)?;
@@ -309,9 +317,11 @@ where
         let view = machine.view();
         let frozen = machine.freeze();
         (count..last).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
+
         let what = format!("after later commands, the view of the state after {count} commands");
         Rule::View.equal(&what, &(self.read)(&view), &self.states[count].0)?;
         drop(view);
+
         let mut bytes = Vec::new();
         Rule::Snapshot.works("write", frozen.write(&mut bytes))?;
 
@@ -321,6 +331,7 @@ where
             Rule::Snapshot.require(restored.is_err(), "`restore` ignored an error of its reader")?;
             self.expect(&machine, last, Rule::Snapshot, "after a `restore` that failed")?;
         }
+
         for (mut machine, when) in
             [((self.new)()?, "restored into a new state machine"), (machine, "restored over a later state")]
         {
@@ -364,9 +375,11 @@ fn encode<S: StateMachine>((nth, command): (usize, &S::Command)) -> Checked<Vec<
     rule.guard(&format!("with command {number}"), || rule.works("encode", S::encode(command, &mut out)))?;
     let overwritten = || rule.broken("`encode` changed what its buffer held, instead of appending");
     let payload = out.strip_prefix(BEFORE).ok_or_else(overwritten)?;
+
     let found = format!("command {number} takes more than {MAX_LARGE_COMMAND} bytes");
     rule.require(payload.len() <= MAX_LARGE_COMMAND, found)?;
     rule.guard(&format!("with command {number}"), || rule.works("decode", S::decode(payload).map(drop)))?;
+
     // The client edge decodes whatever a client sends.
     for len in [0, payload.len() / 2, payload.len().saturating_sub(1)] {
         let when = format!("when `decode` got the first {len} bytes of command {number}");

@@ -173,6 +173,7 @@ where
         let mut sender = upgraded(self.open(&dirs[0])?);
         let mut receiver = self.open(&dirs[1])?;
         self.commit(&mut sender, 0..self.count(), put(some_records(MARK)))?;
+
         let view = sender.view();
         let mut bytes = Vec::new();
         rule.works("export", D::export_stream(&view, &mut bytes))?;
@@ -187,10 +188,12 @@ where
         self.commit(&mut receiver, 0..0, put(some_records(b"own")))?;
         Rule::Reopening.works("sync", receiver.sync())?;
         drop(receiver);
+
         let mut receiver = Rule::Reopening.works("open", (self.open)(&dirs[1].path))?;
         rule.works("import", receiver.import(&mut bytes.as_slice()))?;
         Rule::Reopening.works("sync", receiver.sync())?;
         drop(receiver);
+
         let mut receiver = self.open(&dirs[1])?;
         let found = records(&mut receiver)?;
         if !(D::EXPORTS_STREAM && found.is_empty()) {

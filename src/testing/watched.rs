@@ -45,10 +45,12 @@ impl<S: StateMachine> Watched<S> {
         if !S::TELLS_CHANGES {
             return Ok(entry(&mut self.machine, &mut Changes::disabled()));
         }
+
         let mut changes = Changes::recording(true);
         changes.begin(at.index, at.time_us);
         let result = entry(&mut self.machine, &mut changes);
         changes.end();
+
         for (nth, change) in changes.iter().enumerate() {
             let key = change.key.into_owned();
             let prefixes = if changes.is_deferred(nth) { S::DEFERRED_PREFIXES } else { &["/"] };
@@ -59,6 +61,7 @@ impl<S: StateMachine> Watched<S> {
                 None => self.copy.remove(&key),
             };
         }
+
         let state = BTreeMap::from_iter(scan(&self.machine, "/", None, usize::MAX)?);
         let mut keys = state.keys().chain(self.copy.keys());
         if let Some(key) = keys.find(|key| self.copy.get(*key) != state.get(*key)) {
@@ -73,6 +76,7 @@ impl<S: StateMachine> Watched<S> {
         let keys = |prefix: &str, after: Option<&str>, limit| -> Checked<Vec<String>> {
             Ok(scan(&self.machine, prefix, after, limit)?.into_iter().map(|(key, _)| key).collect())
         };
+
         let some = self.copy.keys().step_by(self.copy.len() / KEYS + 1);
         let parents = some.clone().filter_map(|key| Some(&key[..=key.rfind('/')?]));
         for prefix in some.map(String::as_str).chain(parents).chain(["/"]) {
@@ -82,6 +86,7 @@ impl<S: StateMachine> Watched<S> {
             sorted.sort();
             let expected = self.copy.keys().filter(|key| key.starts_with(prefix));
             Rule::Watch.equal(&what, &sorted, &expected.collect())?;
+
             for (nth, key) in all.iter().enumerate().step_by(all.len() / KEYS + 1) {
                 let (first, rest) = all.split_at(nth + 1);
                 let stopped = keys(prefix, None, first.len())?;

@@ -147,6 +147,7 @@ mod tests {
         for start in 1..=terms.len() as u64 {
             let mut log = log(&terms);
             log.compact(LogId::new(terms[start as usize - 1], start));
+
             for index in 1..=12 {
                 let expected = terms.get(index as usize - 1).copied().filter(|_| index >= start);
                 assert_eq!(log.term_at(index), expected, "start {start}, index {index}");
@@ -154,6 +155,7 @@ mod tests {
             assert_eq!(log.last(), LogId::new(6, 10));
             let runs = log.runs.iter().all(|run| run.index > start);
             assert!(runs && log.runs.is_sorted_by(|a, b| a.index < b.index));
+
             log.append(6, 1);
             log.append(7, 1);
             assert_eq!(log.term_at(11), Some(6));

@@ -88,6 +88,7 @@ fn run_script(options: &Options, path: &Path) -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     match options.machine.run(&plan) {
         Ok(report) => {
             println!("{} events, no violation", report.events);
@@ -103,6 +104,7 @@ fn run_script(options: &Options, path: &Path) -> ExitCode {
 fn run_seeds(options: &Options) -> ExitCode {
     let first = options.seed.unwrap_or_else(drawn);
     println!("seeds {first} to {}", first.saturating_add(options.seeds - options.seeds.min(1)));
+
     let worker = Worker {
         options,
         first,
@@ -119,6 +121,7 @@ fn run_seeds(options: &Options) -> ExitCode {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
+
     let took = worker.began.elapsed();
     let totals = worker.totals.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
     totals.summary(options.machine, options.require_coverage, took)
@@ -150,6 +153,7 @@ impl Worker<'_> {
             if nth >= self.options.seeds || late || self.ended.load(Ordering::Relaxed) {
                 return;
             }
+
             let seed = self.first.wrapping_add(nth);
             locked(&self.running).insert(seed, Instant::now());
             let result = self.one(seed, nth);
@@ -198,6 +202,7 @@ impl Worker<'_> {
             truth_every: options.truth_every,
         });
         let report = options.machine.run(&plan)?;
+
         if options.repeat && nth.is_multiple_of(50) {
             let again = options.machine.run(&plan)?;
             if again.trace != report.trace {

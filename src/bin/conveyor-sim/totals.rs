@@ -71,6 +71,7 @@ impl Totals {
         let forwarded =
             ForwardResult::ALL.iter().map(|result| format!("{} {}", result.name(), report.forwarded(*result)));
         println!("forwarded: {}", Vec::from_iter(forwarded).join(", "));
+
         let mut missing = report.faults.not_injected();
         missing.retain(|fault| machine.can_meet(*fault));
         let mut missing: Vec<_> = missing.iter().map(|fault| fault.name()).collect();
@@ -87,11 +88,13 @@ impl Totals {
             ("forwarded command refused", report.forwarded(ForwardResult::NotLeader)),
         ];
         missing.extend(rare.iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name));
+
         let coverage_wanted = coverage_wanted || self.seeds >= COVERAGE_FROM;
         let uncovered = coverage_wanted && !missing.is_empty();
         if uncovered {
             println!("never happened: {}", missing.join(", "));
         }
+
         let failed: Vec<_> = self.failed.iter().map(u64::to_string).collect();
         let verdict = match (failed.is_empty(), uncovered) {
             (true, false) => "no violation".to_owned(),

@@ -72,9 +72,11 @@ fn the_founder_campaigns_only_when_all_have_stored() {
     one.now += HEARTBEAT;
     one.time_out();
     assert_eq!(offers(&one), [0_u64; 0], "the entry is not durable yet");
+
     one.tell(2, found_reply(replica(2), FoundStatus::Stored));
     one.durable(1);
     assert_eq!(offers(&one), [3]);
+
     one.tell_as(other_life(3), found_reply(other_life(3), FoundStatus::Stored));
     one.tell(3, found_reply(other_life(3), FoundStatus::Stored));
     for _ in 0..20 {
@@ -83,6 +85,7 @@ fn the_founder_campaigns_only_when_all_have_stored() {
     assert_eq!(one.core.role(), RaftRole::Follower, "two of three are not all");
     assert_eq!(one.core.term(), 1);
     assert!(offers(&one).len() > 10, "it goes on offering");
+
     one.tell(3, found_reply(replica(3), FoundStatus::Stored));
     assert_eq!((one.core.role(), one.core.term()), (RaftRole::Candidate, 2));
 }
@@ -340,6 +343,7 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
                 let pause = cores.rng.between(0, 3 * MS);
                 cores.run_for(pause);
             }
+
             let _named = Named(cores.seed);
             let mut lost = false;
             for at in 0..3 {
@@ -347,10 +351,12 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
                 let pause = cores.rng.between(0, 6 * MS);
                 cores.run_for(pause);
             }
+
             let ended = if ends_well(&mut cores, lost) { &mut founded } else { &mut stuck };
             *ended += 1;
         }
     }
+
     eprintln!("{founded} founded, {stuck} ended with advice");
     assert!(founded > 0 && stuck > 0, "{founded} founded, {stuck} stuck");
 }
@@ -374,6 +380,7 @@ fn a_wiped_voter_does_not_count() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
+
     let wiped = other_life(2);
     let mut reborn = grant(2, asked);
     reborn.incarnation = wiped.incarnation;
@@ -381,9 +388,11 @@ fn a_wiped_voter_does_not_count() {
     one.tell_as(wiped, Message::PreVoteReply(reborn));
     one.tell(2, Message::PreVoteReply(reborn));
     assert_eq!(one.core.role(), RaftRole::PreCandidate);
+
     one.tell(3, Message::PreVoteReply(grant(3, asked)));
     let write = one.writes().last().expect("the own vote").id;
     one.durable(write);
+
     let asked = one.last_request();
     let mut reborn = grant(2, asked);
     reborn.incarnation = wiped.incarnation;
@@ -446,11 +455,13 @@ fn amnesia_does_not_lose_a_committed_entry() {
         let mut cores = led(seed, 3);
         let first = leader(&cores).expect("led");
         let (wiped, away) = (1 + first % 3, 1 + (first + 1) % 3);
+
         cores.crash(away);
         cores.propose(first, 3);
         cores.run_for(T_MAX);
         let committed = cores.observer.committed();
         assert!(committed >= 4);
+
         cores.wipe(wiped);
         cores.start(wiped);
         cores.crash(first);
@@ -458,6 +469,7 @@ fn amnesia_does_not_lose_a_committed_entry() {
         let elections = cores.observer.elections();
         cores.run_for(10 * T_MAX);
         assert_eq!(cores.observer.elections(), elections, "{away} and an empty disk");
+
         cores.start(first);
         recovers(&mut cores);
         assert!(cores.observer.committed() > committed && converged(&cores));
@@ -495,10 +507,12 @@ fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
         seeded.configurations = vec![(1, Arc::new(alone))];
         let list = BootstrapMembers { others, single, ..BootstrapMembers::default() };
         let mut two = Script::start(2, seeded.recovered(), list);
+
         for _ in 0..5 {
             two.time_out();
             two.sync();
         }
+
         assert_eq!(two.core.is_leader(), leads);
         let advises = |event: &Event| matches!(event, Event::Advice(text) if text.contains("seeded"));
         assert_eq!(two.events().iter().any(advises), !leads);
@@ -523,6 +537,7 @@ fn a_blank_node_asks_to_be_added_only_while_no_leader_sends_it_heartbeats() {
             new.out.clear();
             has_asked
         };
+
         assert!(asks(false), "node {node} was not added yet");
         assert!(!asks(true), "node {node} waits for its first snapshot");
         assert!(asks(false), "node {node} was removed again");

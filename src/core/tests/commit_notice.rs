@@ -51,6 +51,7 @@ fn an_append_that_waits_for_its_time_carries_the_commit() {
         one.feed(Input::Propose { count: 1 });
         one.sync();
     }
+
     let sent = one.appends_to(2);
     let fourth = sent.iter().find(|append| append.prev.index == 3);
     let ack = matched(2, *fourth.expect("sent"), 4);
@@ -59,6 +60,7 @@ fn an_append_that_waits_for_its_time_carries_the_commit() {
     assert_eq!(one.core.commit(), 4);
     assert!(one.core.deadline() > one.now + LINGER);
     assert_eq!(heartbeats_after(&mut one, LINGER), []);
+
     // The append can no longer be sent, so a heartbeat takes its place.
     disconnect(&mut one, Class::Data);
     assert_eq!(one.core.deadline(), one.now + LINGER);

@@ -12,6 +12,7 @@ fn rounds(leader: &[Term], follower: &[Term], term: Term) -> usize {
     let mut two = Script::new(2, 3, follower, term - 1);
     one.connect(2, 7);
     one.settle();
+
     let (mut conflicts, mut seen) = (0, 0);
     while one.core.match_of(2) < one.core.last().index {
         let append = *one.appends_to(2).get(seen).expect("the leader goes on");
@@ -19,6 +20,7 @@ fn rounds(leader: &[Term], follower: &[Term], term: Term) -> usize {
         let range = append.prev.index as usize..(append.prev.index + u64::from(append.count)) as usize;
         let log = one.terms();
         two.append(1, term, append.prev, &log[range], 0);
+
         let (mut ack, _) = two.last_ack();
         (ack.epoch, ack.seq) = (append.epoch, append.seq);
         conflicts += usize::from(ack.status == AppendStatus::Conflict);
@@ -26,6 +28,7 @@ fn rounds(leader: &[Term], follower: &[Term], term: Term) -> usize {
         one.tell(2, Message::AppendAck(ack));
         one.settle();
     }
+
     assert_eq!(one.terms(), two.terms());
     conflicts
 }

@@ -133,14 +133,17 @@ fn an_append_is_offered_no_more_bytes_than_its_window_has() {
     one.lead(2);
     one.connect(2, 7);
     one.settle();
+
     let probe = *one.appends_to(2).last().expect("a probe");
     one.tell(2, Message::AppendAck(matched(2, probe, 3)));
     one.out.clear();
+
     for _ in 0..3 {
         one.now += PACED;
         one.feed(Input::Propose { count: 1 });
         one.settle();
     }
+
     let offered = one.out.iter().filter_map(|output| match output {
         Output::Replicate { to: 2, max_bytes, .. } => Some(*max_bytes),
         _ => None,
@@ -155,6 +158,7 @@ fn one_peer_after_the_other_gets_all_that_its_window_holds() {
         let probe = *one.appends_to(peer).last().expect("a probe");
         one.tell(peer, Message::AppendAck(matched(peer, probe, 3)));
     }
+
     one.feed(Input::Propose { count: 2 });
     let mut out = Vec::new();
     one.core.step(one.now, Input::Settle, &mut out);
@@ -162,11 +166,13 @@ fn one_peer_after_the_other_gets_all_that_its_window_holds() {
         Output::Replicate { to: 2, append, .. } => Some(append.seq),
         _ => None,
     });
+
     out.clear();
     // Only one of the two entries fitted.
     let (to, seq) = (2, first.expect("entries 4 and 5"));
     let sent = Some((4, 100));
     one.core.step(one.now, Input::Replicated { to, seq, sent }, &mut out);
+
     let next = out.iter().filter_map(|output| match output {
         Output::Replicate { to, append, .. } => Some((*to, append.prev.index)),
         _ => None,
@@ -180,6 +186,7 @@ fn a_writable_event_counts_for_its_stream_only() {
         let mut one = leading(&[1, 2]);
         let probe = *one.appends_to(2).last().expect("a probe");
         one.tell(2, Message::AppendAck(matched(2, probe, 3)));
+
         one.feed(Input::Propose { count: 1 });
         let mut out = Vec::new();
         one.core.step(one.now, Input::Settle, &mut out);
@@ -189,6 +196,7 @@ fn a_writable_event_counts_for_its_stream_only() {
         });
         let (to, seq, sent) = (2, seq.expect("entry 4"), None);
         one.feed(Input::Replicated { to, seq, sent });
+
         one.out.clear();
         one.feed(Input::Writable { node: 2, epoch });
         one.settle();
@@ -357,10 +365,12 @@ fn the_progress_of_a_peer_is_reported() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     assert_eq!(one.core.genesis(), incarnation(1, 1));
     assert_eq!(one.core.peer(2), None);
+
     one.lead(2);
     assert!(!one.core.peer(2).expect("known").connected);
     one.connect(2, 7);
     one.settle();
+
     let start = one.now;
     one.now += 5;
     let probe = *one.appends_to(2).last().expect("a probe");
@@ -370,6 +380,7 @@ fn the_progress_of_a_peer_is_reported() {
     let shown = one.core.peer(2).expect("known");
     assert_eq!((shown.connected, shown.match_index), (true, 3));
     assert_eq!((shown.inflight_bytes, shown.last_contact), (100, start + 5));
+
     let (node, class, epoch) = (2, Class::Data, 7);
     one.feed(Input::PeerDown { node, class, epoch });
     let shown = one.core.peer(2).expect("known");
@@ -430,6 +441,7 @@ fn replies_travel_in_the_class_of_their_requests() {
         (Message::Heartbeat(heartbeat(3, 0)), Message::HeartbeatReply(beat_reply(2, 3, 7))),
         (Message::Found(Found { term, founder }), Message::FoundReply(found)),
     ];
+
     for (nth, (request, reply)) in pairs.iter().enumerate() {
         assert_eq!((request.is_reply(), reply.is_reply()), (false, true));
         let class = if nth == 0 { Class::Data } else { Class::Control };

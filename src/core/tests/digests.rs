@@ -71,6 +71,7 @@ fn a_replica_whose_digest_differs_from_a_quorum_s_stops() {
     (beat.digest_index, beat.digest) = (32, 1);
     three.tell(1, Message::Heartbeat(beat));
     assert!(!three.core.failed());
+
     (beat.digest_index, beat.digest) = (64, 5);
     three.tell(1, Message::Heartbeat(beat));
     let (index, own, agreed) = (64, 6, 5);
@@ -114,6 +115,7 @@ fn a_difference_without_a_quorum_is_reported_and_no_replica_stops() {
     one.reports(2, 64, 6);
     assert_eq!(one.agreed(2), (0, 0));
     assert_eq!(one.told_of_a_difference(), 0, "the third may yet decide");
+
     for _ in 0..2 {
         let end = one.now + T_MAX;
         while one.now <= end {
@@ -123,6 +125,7 @@ fn a_difference_without_a_quorum_is_reported_and_no_replica_stops() {
         assert_eq!(one.told_of_a_difference(), 1);
     }
     assert!(one.core.is_leader() && !one.core.failed());
+
     one.reports(3, 64, 5);
     assert_eq!(one.agreed(2), (64, 5));
     assert!(!one.core.failed());

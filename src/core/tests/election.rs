@@ -150,23 +150,28 @@ fn replies_to_an_earlier_round_do_not_count() {
     one.time_out();
     let asked = one.last_request();
     assert!(asked.round > old.round);
+
     one.tell(2, Message::PreVoteReply(grant(2, old)));
     one.tell(2, Message::VoteReply(grant(2, asked)));
     let mut other_term = asked;
     other_term.term += 1;
     one.tell(2, Message::PreVoteReply(grant(2, other_term)));
     assert_eq!(one.core.role(), RaftRole::PreCandidate);
+
     one.tell(2, Message::PreVoteReply(grant(2, asked)));
     assert_eq!(one.core.role(), RaftRole::Candidate);
     let write = one.writes().last().expect("the own vote").id;
     one.durable(write);
     let vote = one.last_request();
+
     one.tell(2, Message::PreVoteReply(grant(2, vote)));
     one.tell(2, Message::VoteReply(grant(2, asked)));
     assert_eq!(one.core.role(), RaftRole::Candidate);
+
     one.tell(2, Message::VoteReply(grant(2, vote)));
     let term = one.core.term();
     assert!(one.core.is_leader());
+
     one.tell(3, Message::VoteReply(grant(3, vote)));
     one.tell(3, Message::VoteReply(reject(3, vote, term)));
     assert!(one.core.is_leader(), "late replies change nothing");
@@ -194,6 +199,7 @@ fn a_voter_that_just_started_refuses_for_an_election_timeout() {
         if hears_a_leader {
             one.tell(2, Message::Heartbeat(heartbeat(2, 0)));
         }
+
         let before = one.core.hard_state();
         for (now, granted) in [(0, false), (T_MAX - 1, false), (T_MAX, true)] {
             one.now = now;
@@ -259,6 +265,7 @@ fn sends_alone_do_not_keep_a_leader() {
     one.connect(2, 7);
     one.connect(3, 7);
     one.lead(2);
+
     let start = one.now;
     while one.core.is_leader() && one.now < start + 3 * T_MAX {
         one.time_out();
@@ -267,6 +274,7 @@ fn sends_alone_do_not_keep_a_leader() {
         }
         one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 6))); // of another epoch
     }
+
     let lasted = one.now - start;
     assert!(lasted > T_MAX && lasted < 2 * T_MAX, "it led for {lasted}");
     let why = "no quorum answers";
@@ -285,6 +293,7 @@ fn a_late_tick_steps_down_first() {
         for peer in [2, 3] {
             one.tell(peer, Message::HeartbeatReply(beat_reply(peer, 3, 7)));
         }
+
         one.out.clear();
         one.now += late;
         one.feed(Input::Tick);

@@ -107,6 +107,7 @@ fn a_member_whose_release_lacks_the_level_is_not_added() {
     one.sync();
     one.acked(2);
     assert_eq!((level, one.core.commit()), (2, 4));
+
     let new = |features| MemberInfo { replica: replica(4), features, ..MemberInfo::default() };
     let add = |features| Input::Change { expected: None, changes: vec![Change::AddLearner(new(features))] };
     one.feed(add((1, 1)));
@@ -115,15 +116,18 @@ fn a_member_whose_release_lacks_the_level_is_not_added() {
             if why.contains("feature level"))
     };
     assert!(one.events().iter().any(refused), "{:?}", one.events());
+
     one.feed(add((1, 2)));
     let learners = one.core.configuration().map(|c| c.learners.len());
     assert_eq!(learners, Some(1));
+
     one.sync();
     one.acked(2);
     one.core.set_features((1, 3));
     (2..=3).for_each(|node| one.knows(node, 3));
     one.knows(4, 2);
     assert_eq!(one.core.feature_level(), 2, "the learner holds it back");
+
     one.feed(Input::HandOver { to: Some(2) });
     one.knows(4, 3);
     assert_eq!(one.core.feature_level(), 2, "and so does a transfer");

@@ -21,15 +21,18 @@ fn a_learner_votes_once_it_has_caught_up() {
     one.finish(&[2, 3]);
     assert_eq!(nodes(&one.current().learners), [4]);
     assert_eq!(one.voters(), (vec![1, 2, 3], vec![]), "it has nothing yet");
+
     one.connect(4, 7);
     one.settle();
     one.feed(Input::Propose { count: 1 });
     one.takes(4);
     one.finish(&[2, 3]);
     assert!(!one.is_joint(), "it lacks what came meanwhile");
+
     one.now += T_MIN + 1;
     one.takes(4);
     assert!(!one.is_joint(), "and took too long for that");
+
     one.settle();
     assert_eq!(one.voters(), (vec![1, 2, 3, 4], vec![1, 2, 3]));
     assert!(one.current().promotions.is_empty() && one.current().learners.is_empty());
@@ -100,6 +103,7 @@ fn a_round_that_began_before_a_repair_does_not_promote_a_learner() {
     one.finish(&[2, 3]);
     one.connect(4, 7);
     one.settle();
+
     for state in [Member, Repairing, Member] {
         let append = *one.appends_to(4).last().expect("an append");
         let mut ack = matched(4, append, one.core.last().index);
@@ -109,6 +113,7 @@ fn a_round_that_began_before_a_repair_does_not_promote_a_learner() {
         one.settle();
         assert!(!one.is_joint());
     }
+
     one.takes(4);
     assert!(one.is_joint(), "it has finished a new round");
 }
@@ -130,6 +135,7 @@ fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
         ([replace(2, 4), Remove(2)], [&[1, 3], &[4], &[2]]),
         ([replace(2, 4), replace(2, 5)], [&[1, 3, 4], &[5], &[2]]),
     ];
+
     for (changes, expected) in cases {
         let mut end = voters(3).after(&changes).expect("valid");
         for _ in 0..2 {
@@ -137,6 +143,7 @@ fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
                 end = end.promoted(promotion);
             }
         }
+
         let removed = end.tombstones.iter().map(|who| who.node).collect();
         let all = [nodes(&end.incoming), nodes(&end.learners), removed];
         assert_eq!(all, expected, "{changes:?}");

@@ -26,10 +26,12 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
         }
     }
     let centres = centres(&cores, &open);
+
     cores.run_for(12 * T_MAX);
     let before = (leader(&cores), cores.observer.elections());
     cores.run_for(6 * T_MAX);
     let after = (leader(&cores), cores.observer.elections());
+
     if centres.is_empty() {
         assert_eq!(after.0, None, "graph {what:b}: it leads without a quorum");
         assert_eq!(before.1, after.1, "graph {what:b}");
@@ -42,6 +44,7 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
         cores.run_for(T_MAX);
         assert!(cores.observer.committed() > committed, "graph {what:b}");
     }
+
     recovers(&mut cores);
 }
 

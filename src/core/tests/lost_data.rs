@@ -56,6 +56,7 @@ fn a_heartbeat_beyond_the_log_stores_a_repair_before_the_leader_is_told() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.tell(1, Message::Heartbeat(heartbeat(3, 2)));
     assert!(!two.core.is_repairing(), "it has entry 2");
+
     two.tell(1, Message::Heartbeat(heartbeat(3, 3)));
     let [(write, floor)] = two.repairs()[..] else {
         panic!("{:?}", two.out);
@@ -66,6 +67,7 @@ fn a_heartbeat_beyond_the_log_stores_a_repair_before_the_leader_is_told() {
     };
     assert_eq!((reply.state, after), (ReplicaState::Repairing, Some(write)));
     assert!(!two.core.announces_repair());
+
     two.durable(write);
     assert!(two.core.announces_repair());
     assert_eq!(two.answer_to_vote(3, 4), VoteReason::NoVoter);
@@ -124,6 +126,7 @@ fn the_vote_is_spent_up_to_the_highest_term_that_all_other_voters_report() {
     two.report_term(1, 3);
     assert!(two.core.is_repairing(), "node 3 may hold a forgotten vote");
     assert_eq!(two.repairs().len(), 1, "a crash must repeat the survey");
+
     two.out.clear();
     two.time_out();
     let asked: Vec<_> = two.sends().iter().map(|(to, ..)| *to).collect();

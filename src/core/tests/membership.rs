@@ -111,11 +111,13 @@ fn a_configuration_holds_from_its_append_until_its_truncation() {
     assert_eq!(size(&one), Some(5), "not committed, and in force");
     append_configuration(&mut one, 2, 3, 5);
     assert_eq!(one.events().len(), 1, "a duplicate changes nothing");
+
     one.append(3, 3, LogId::new(1, 2), &[3, 3], 0);
     assert_eq!(size(&one), Some(3), "the one before it is back");
     let (index, configuration) = (1, voters(3));
     let back = Event::Configured { index, configuration };
     assert_eq!(one.events().last(), Some(&back));
+
     one.out.clear();
     one.now += 2 * T_MAX;
     one.feed(Input::Tick);

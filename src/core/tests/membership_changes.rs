@@ -125,6 +125,7 @@ fn a_replacing_incarnation_gets_all_that_its_window_holds() {
     one.finish(&[3]);
     one.connect_as(reborn(2), 8);
     one.takes_as(reborn(2));
+
     // So slow is none that votes yet.
     one.now += 2 * T_MIN;
     one.feed(Input::Propose { count: 2 });
@@ -139,6 +140,7 @@ fn a_replacing_incarnation_gets_all_that_its_window_holds() {
     };
     let (seq, prev) = offered(&out).expect("both entries");
     assert_eq!(prev, first - 1);
+
     out.clear();
     // Only one of the two fitted.
     let sent = Some((first, 100));
@@ -199,6 +201,7 @@ fn the_largest_configuration_leaves_room_to_become_joint() {
             Err(_) => break,
         }
     }
+
     let removed = largest.after(&[Change::Remove(3)]).expect("it fits");
     let joint = largest.towards(removed);
     assert!(!joint.outgoing.is_empty());
@@ -212,6 +215,7 @@ fn the_largest_configuration_leaves_room_to_become_joint() {
         member.peer_address += &"x".repeat(by);
         Change::Update(member)
     };
+
     for (more, fits) in [(room, true), (room + 1, false)] {
         let changes = [longer(4, more / 2), longer(5, more - more / 2)];
         assert_eq!(largest.after(&changes).is_ok(), fits, "{more} bytes more");
@@ -257,6 +261,7 @@ fn no_change_before_an_entry_of_the_term_is_committed() {
 fn one_change_at_a_time() {
     let mut one = leading();
     one.change(vec![Change::Remove(3)]);
+
     let mut busy = 0;
     for done in ["appended", "joint and committed"] {
         one.change(vec![Change::AddLearner(info(replica(4)))]);
@@ -265,10 +270,12 @@ fn one_change_at_a_time() {
         one.sync();
         one.takes(2);
     }
+
     one.sync();
     assert_eq!(one.core.commit(), 5);
     one.change(vec![Change::AddLearner(info(replica(4)))]);
     assert_eq!(one.refusals().len(), busy, "the one before is through");
+
     let mut other = leading();
     other.feed(Input::HandOver { to: Some(2) });
     other.change(vec![Change::Remove(3)]);
@@ -317,6 +324,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
     one.sync();
     one.takes(2);
     assert_eq!(one.core.commit(), 3, "of the new voters only one has it");
+
     one.takes(3);
     assert_eq!(one.voters(), (vec![2, 3], vec![]));
     one.sync();
@@ -324,11 +332,13 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
     assert_eq!(one.core.commit(), 4, "its own disk does not count");
     assert!(one.core.is_leader(), "it sees its removal through");
     assert!(one.sends().iter().all(|(_, message, _)| !is_urge(message)));
+
     one.takes(2);
     assert_eq!(one.core.commit(), 5);
     assert_eq!(one.core.role(), RaftRole::Follower);
     let urged: Vec<_> = one.sends().into_iter().filter(|sent| is_urge(&sent.1)).collect();
     assert_eq!(urged.len(), 1, "and names its successor: {urged:?}");
+
     one.out.clear();
     for _ in 0..20 {
         one.time_out();
@@ -344,17 +354,20 @@ fn a_removed_leader_transfers_leadership_after_a_failed_attempt() {
     one.settle();
     let refusal = TimeoutNowReply { term: 3, incarnation: replica(2).incarnation, accepted: false };
     one.tell(2, Message::TimeoutNowReply(refusal));
+
     one.change(vec![Change::Remove(1)]);
     one.sync();
     one.takes(2);
     one.takes(3);
     one.sync();
+
     one.feed(Input::Propose { count: 1 });
     one.out.retain(|output| !matches!(output, Output::Send { .. }));
     one.takes(3);
     one.takes(2);
     assert_eq!(one.core.commit(), 5, "its removal");
     assert!(one.core.is_leader(), "no voter has its whole log");
+
     one.takes(3);
     one.takes(2);
     assert!(!one.core.is_leader());
@@ -392,6 +405,7 @@ fn a_removed_replica_gets_no_vote_and_gives_advice() {
         assert_eq!((reply.granted, reply.reason), (false, VoteReason::NoVoter));
     }
     assert_eq!(two.core.term(), 2, "its term is not adopted");
+
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
@@ -415,6 +429,7 @@ fn each_advice_is_given_once() {
         };
         four.events().into_iter().filter_map(text).collect::<Vec<_>>()
     };
+
     assert!(advice(&four)[0].contains("directory is empty"));
     for _ in 0..3 {
         let mut told = super::support::script::reject(1, request(4, 1, LogId::default()), 0);
@@ -453,8 +468,10 @@ fn answers_of_a_removed_replica_do_not_count() {
     one.sync();
     one.takes(2);
     assert_eq!((one.core.commit(), one.is_joint()), (5, false));
+
     one.tell(3, Message::AppendAck(matched(3, late, 4)));
     assert_eq!(one.core.match_of(3), 3, "its ack is late");
+
     let start = one.now;
     while one.core.is_leader() && one.now < start + 3 * T_MAX {
         one.time_out();
@@ -502,18 +519,21 @@ fn a_node_is_added_and_removed_again_twice() {
         one.change(vec![Change::AddVoter(info(four))]);
         one.finish(&[2, 3]);
         assert_eq!(one.voters().0, [1, 2, 3], "it has nothing, life {life}");
+
         one.connect_as(four, epoch);
         assert_eq!(one.core.match_of(4), 0, "life {life}");
         one.takes_as(four);
         one.takes_as(four);
         one.finish(&[2, 3]);
         assert!(one.current().is_voter(four), "life {life}");
+
         one.change(vec![Change::Remove(4)]);
         one.finish(&[2, 3]);
         gone.push(four);
         assert_eq!(one.current().tombstones, gone);
         assert_eq!(one.voters(), (vec![1, 2, 3], vec![]));
     }
+
     assert_eq!(one.refusals(), []);
     for who in gone {
         one.change(vec![Change::AddVoter(info(who))]);
@@ -528,15 +548,18 @@ fn a_replacement_is_another_voter_than_the_replica_before() {
     one.change(vec![Change::Replace { old: 3, new }]);
     one.finish(&[2]);
     assert!(one.current().is_voter(replica(3)), "until the new one can");
+
     one.connect_as(reborn(3), 8);
     one.takes_as(reborn(3));
     one.takes_as(reborn(3));
     one.settle();
+
     let (old, new) = (replica(3), reborn(3));
     let joint = one.current();
     assert_eq!(joint.outgoing, voters(3).incoming);
     assert!(joint.incoming.iter().any(|one| one.replica == new));
     assert!(joint.incoming.iter().all(|one| one.replica != old));
+
     one.sync();
     one.takes_as(new);
     assert!(one.is_joint(), "the new life does not count as the old");
@@ -553,6 +576,7 @@ fn invalid_changes_are_refused_without_effect() {
     one.finish(&[2, 3]);
     one.change(vec![Change::Remove(4)]);
     one.finish(&[2, 3]);
+
     let last = one.core.last();
     let removed = "that data directory was removed from the cluster; start with an empty one";
     let taken = "a node with that id is a member already; use replace";
@@ -573,6 +597,7 @@ fn invalid_changes_are_refused_without_effect() {
         // One invalid change is enough.
         (vec![Change::Remove(3), Change::Remove(9)], "there is no such member"),
     ];
+
     for (changes, why) in cases {
         one.out.clear();
         one.change(changes.clone());
@@ -580,6 +605,7 @@ fn invalid_changes_are_refused_without_effect() {
         assert_eq!(one.refusals(), refused, "{changes:?}");
         assert_eq!((one.core.last(), one.writes().len()), (last, 0));
     }
+
     one.out.clear();
     one.change(vec![Change::AddLearner(info(reborn(4)))]);
     assert_eq!(one.refusals(), [], "another directory of that number may");

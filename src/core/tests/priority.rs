@@ -94,6 +94,7 @@ fn voters_that_are_not_preferred_or_not_ready_are_no_targets() {
         go_on(&mut one, 30 * T_MAX, &[2, 3]);
         assert_eq!(urged(&one), NONE, "{priorities:?}");
     }
+
     let mut silent = leading([0, 0, 1]);
     go_on(&mut silent, 30 * T_MAX, &[2]);
     assert_eq!(urged(&silent), NONE, "it does not answer");
@@ -128,6 +129,7 @@ fn a_member_that_cannot_lead_does_not_hide_the_next_best_voter() {
         reply.state = ReplicaState::Repairing;
         one.tell(3, Message::HeartbeatReply(reply));
     };
+
     let cases: [(&str, usize, Trouble, &[NodeId], NodeId); 6] = [
         ("ready", 3, |_| (), &[2, 3], 3),
         ("a learner", 2, |_| (), &[2, 3], 2),
@@ -136,6 +138,7 @@ fn a_member_that_cannot_lead_does_not_hide_the_next_best_voter() {
         ("behind", 3, lags, &[2, 3], 2),
         ("under repair", 3, repairs, &[2], 2),
     ];
+
     for (what, count, trouble, answering, target) in cases {
         let mut one = leading_voters(count, [0, 1, 2]);
         let end = one.now + 12 * T_MAX;
@@ -220,11 +223,13 @@ fn terms_with(seed: u64, lags: [Micros; 3], interval: Micros) -> (u64, bool) {
     for (node, lag) in [first, preferred, preferred % 3 + 1].into_iter().zip(lags) {
         cores.node_mut(node).disk_lag = lag;
     }
+
     let configuration = cores.core(first).configuration().expect("founded");
     let mut member = configuration.member(preferred).expect("a voter").clone();
     member.priority = 1;
     let (expected, changes) = (None, vec![Change::Update(member)]);
     cores.feed(first, Input::Change { expected, changes }, None);
+
     let term = |cores: &Cores| cores.ids().map(|node| cores.core(node).term()).max();
     let before = term(&cores).expect("nodes");
     for _ in 0..25_000 * MS / interval {
@@ -233,6 +238,7 @@ fn terms_with(seed: u64, lags: [Micros; 3], interval: Micros) -> (u64, bool) {
         }
         cores.run_for(interval);
     }
+
     let terms = term(&cores).expect("nodes") - before;
     (terms, leader(&cores) == Some(preferred))
 }
@@ -266,12 +272,14 @@ fn wait_after_a_term_of(after: Micros, takeovers: u64) -> Micros {
         one.lead(2);
         one.sync();
     }
+
     one.out.clear();
     for node in [2, 3] {
         one.connect(node, 8);
         one.settle();
         one.acked(node);
     }
+
     let (begun, term) = (one.now, one.core.term());
     while !one.core.is_transferring() {
         for node in [2, 3] {

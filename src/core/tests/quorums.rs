@@ -199,6 +199,7 @@ fn a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
         let (class, epoch) = (Class::Data, 7);
         one.feed(Input::PeerDown { node, class, epoch });
     };
+
     for (trouble, heard) in [(lags, &PEERS[..]), (silent, &[]), (disconnected, &PEERS)] {
         needs_a_quorum_with(false, |shape, answering| {
             let mut one = committed(shape);
@@ -206,6 +207,7 @@ fn a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
             one.settle();
             let others = PEERS.into_iter().filter(|node| !answering.contains(node));
             others.for_each(|node| trouble(&mut one, node));
+
             one.now += T_MIN + 1;
             answer_heartbeats(&mut one, heard);
             acknowledge(&mut one, answering, AppendStatus::Matched);
@@ -273,6 +275,7 @@ fn learners_and_old_voters_get_heartbeats_entries_and_reads() {
     for shape in SHAPES {
         let mut one = committed(shape);
         one.out.clear();
+
         one.feed(Input::Propose { count: 1 });
         for node in PEERS {
             let ask = ReadIndex { term: TERM, incarnation: replica(node).incarnation, id: 1 };
@@ -280,6 +283,7 @@ fn learners_and_old_voters_get_heartbeats_entries_and_reads() {
         }
         one.settle();
         answer_heartbeats(&mut one, &PEERS);
+
         let mut beats = receivers(&one, |message| matches!(message, Message::Heartbeat(_)));
         beats.sort_unstable();
         let reads = receivers(&one, |message| matches!(message, Message::ReadIndexReply(_)));
@@ -352,6 +356,7 @@ fn a_former_voter_campaigns_without_its_vote_until_its_leaving_is_committed() {
         one.core.recover_commit(commit);
         one.connect(2, 7);
         one.connect(3, 7);
+
         one.time_out();
         if campaigns {
             for role in [RaftRole::PreCandidate, RaftRole::Candidate] {

@@ -159,6 +159,7 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
     leader.beat_answered(3, leader.round(3), leader.now);
     let answer = ReadIndexReply { term: 3, id: 5, index: Some(3) };
     assert_eq!(replies(&leader), [(2, answer)]);
+
     // Of another term, of no member, of another incarnation.
     leader.tell(2, ask(2, 6));
     leader.tell_as(replica(9), ask(3, 7));
@@ -173,12 +174,14 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
     let mut two = Script::new(2, 3, &[1, 2], 3);
     two.read(4);
     assert_eq!(two.sends().len(), 0, "no leader to ask");
+
     two.tell(1, Message::Heartbeat(super::support::script::heartbeat(3, 0)));
     two.read(5);
     let Some((1, Message::ReadIndex(asked), _)) = two.sends().last().copied() else {
         panic!("the leader is asked");
     };
     assert_eq!((asked.term, asked.id), (3, 5));
+
     two.tell(3, Message::ReadIndexReply(answer));
     let older = ReadIndexReply { term: 2, ..answer };
     two.tell(1, Message::ReadIndexReply(older));
@@ -209,6 +212,7 @@ fn a_lease_ends_with_leadership_and_with_a_transfer() {
     one.acked(3);
     one.beat_answered(2, 0, one.now);
     assert!(one.core.lease().is_some());
+
     let mut deposed = Script { core: one.core.clone(), now: one.now, out: Vec::new() };
     deposed.tell(3, Message::Heartbeat(super::support::script::heartbeat(4, 0)));
     assert_eq!(deposed.core.lease(), None);
@@ -256,6 +260,7 @@ fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     assert_eq!(one.core.lease(), None, "what is committed is not known yet");
     one.acked(2);
     assert!(one.core.lease().is_some());
+
     let settings = super::super::Settings { lease_drift_ppm: None, ..super::support::cores::settings(1) };
     let image = super::support::script::image(1, &[1, 2], 2);
     let mut alone = Script::with_settings(1, &image, settings);
@@ -263,6 +268,7 @@ fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     alone.durable(alone.writes().last().expect("its vote").id);
     alone.durable(alone.writes().last().expect("its no-op").id);
     alone.settle();
+
     assert!(alone.core.is_leader());
     assert_eq!(alone.core.lease(), None);
     alone.read(1);

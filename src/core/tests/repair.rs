@@ -74,6 +74,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
     let mut two = damaged(LogId::default());
     let before = two.core.hard_state();
     let newest = LogId::new(9, 9);
+
     for message in [Message::PreVote(request(1, 4, newest)), Message::Vote(request(1, 4, newest))] {
         two.tell(1, message);
         let (reply, _) = two.last_vote_reply();
@@ -81,16 +82,19 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
         assert_eq!(reply.reason, VoteReason::NoVoter);
         assert_eq!((reply.state, reply.term), (ReplicaState::Repairing, 3));
     }
+
     for _ in 0..3 {
         two.time_out();
         assert_eq!(two.core.role(), RaftRole::Follower);
     }
+
     two.led(1, 3, &[Class::Data, Class::Control]);
     two.tell(1, Message::TimeoutNow(TimeoutNow { term: 3, target: incarnation(2, 1), last: two.core.last() }));
     let Some((_, Message::TimeoutNowReply(reply), _)) = two.sends().last().copied() else {
         panic!("it answers");
     };
     assert!(!reply.accepted);
+
     assert_eq!(two.core.hard_state(), before, "no vote, no term");
     let advised = |event: &Event| matches!(event, Event::Advice(text) if text.contains("repair"));
     assert!(two.events().iter().any(advised), "the operator is informed");
@@ -117,6 +121,7 @@ fn a_replica_under_repair_counts_towards_no_quorum() {
     assert_eq!(one.core.match_of(2), 3, "it receives the log");
     assert_eq!(one.core.commit(), 0, "and that commits nothing");
     assert_eq!(one.core.lease(), None);
+
     one.feed(Input::HandOver { to: Some(2) });
     let why = TransferError::NoTarget;
     assert!(one.events().contains(&Event::HandOverFailed { why }));
@@ -152,6 +157,7 @@ fn acknowledgements_before_a_repair_are_void() {
     for node in 2..=5 {
         one.connect(node, 7);
     }
+
     one.time_out();
     let asked = one.last_request();
     for node in [2, 3] {
@@ -163,8 +169,10 @@ fn acknowledgements_before_a_repair_are_void() {
         one.tell(node, Message::VoteReply(super::support::script::grant(node, asked)));
     }
     one.sync();
+
     one.acked_as(2, ReplicaState::Member);
     assert_eq!((one.core.match_of(2), one.core.commit()), (3, 0));
+
     one.connect_damaged(2, Class::Data, 8);
     assert_eq!(one.core.match_of(2), 0);
     one.acked_as(3, ReplicaState::Member);
@@ -186,6 +194,7 @@ fn a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
         one.beat_as(2, 7, ReplicaState::Member);
         one.feed(Input::Propose { count: 1 });
         one.sync();
+
         tell(&mut one);
         let peer = &one.core.peers[&2];
         let left = (peer.repairing, peer.lease_until, one.core.commit());
@@ -231,6 +240,7 @@ fn the_floor_and_the_end_of_a_repair_are_durable_before_they_count() {
     let mut two = damaged(LogId::default());
     two.led(1, 3, &[Class::Data, Class::Control]);
     two.durable(two.writes().last().expect("entry 3").id);
+
     two.asks(9, 1, 3);
     let floor = LogId::new(3, 3);
     let [(kept, Some(said))] = two.repairs()[..] else {
@@ -239,17 +249,20 @@ fn the_floor_and_the_end_of_a_repair_are_durable_before_they_count() {
     assert_eq!(said, floor);
     two.settle();
     assert_eq!(two.repairs().len(), 1, "not before it is durable");
+
     two.durable(kept);
     two.settle();
     let [_, (end, None)] = two.repairs()[..] else {
         panic!("the end is kept: {:?}", two.repairs());
     };
+
     two.now += 2 * T_MAX;
     let asked = request(3, 4, LogId::new(3, 3));
     two.tell(3, Message::PreVote(asked));
     assert!(!two.last_vote_reply().0.granted, "not before that is");
     two.led(1, 3, &[Class::Data]);
     assert_eq!(two.last_ack().0.state, ReplicaState::Repairing);
+
     two.durable(end);
     two.led(1, 3, &[Class::Data]);
     assert_eq!(two.last_ack().0.state, ReplicaState::Member);
@@ -283,6 +296,7 @@ fn only_a_leader_that_knows_of_the_repair_sets_the_floor() {
         two.led(1, 3, classes);
         two.asks(9, 1, 3);
         assert_eq!(two.repairs(), [], "{classes:?}");
+
         two.led(1, 3, &[Class::Data, Class::Control]);
         let reply = ReadIndexReply { term: 3, id: 9, index: Some(3) };
         two.tell(1, Message::ReadIndexReply(reply));
@@ -290,11 +304,13 @@ fn only_a_leader_that_knows_of_the_repair_sets_the_floor() {
         two.asks(10, 1, 3);
         assert_eq!(two.repairs().len(), 1, "{classes:?}");
     }
+
     let mut two = damaged(LogId::default());
     two.led(1, 3, &[Class::Data, Class::Control]);
     two.led(3, 4, &[Class::Control]);
     two.asks(9, 3, 3);
     assert_eq!(two.repairs(), [], "the next leader does not know yet");
+
     two.led(3, 4, &[Class::Data]);
     two.asks(10, 3, 3);
     assert_eq!(two.repairs()[0].1, Some(LogId::new(4, 3)));
@@ -307,9 +323,11 @@ fn a_restart_goes_on_from_the_floor_that_was_kept() {
     short.settle();
     assert_eq!(short.repairs(), []);
     assert!(!short.core.needs_repair_floor());
+
     let mut other = damaged(LogId::new(3, 2));
     other.settle();
     assert_eq!(other.repairs(), [], "its entry 2 is of another term");
+
     let recovered = Recovered {
         repairing: Some(LogId::new(1, 1)),
         snapshot: LogId::new(2, 2),
@@ -319,6 +337,7 @@ fn a_restart_goes_on_from_the_floor_that_was_kept() {
     let mut beyond = Script::start(2, recovered, BootstrapMembers::default());
     beyond.settle();
     assert_eq!(beyond.repairs().len(), 1, "a snapshot covers the floor");
+
     let mut whole = damaged(LogId::new(2, 2));
     whole.settle();
     assert_eq!(whole.repairs().len(), 1, "all that it lacked is there");

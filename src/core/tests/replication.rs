@@ -123,6 +123,7 @@ fn check_append(follower: &[Term], leader: &[Term], prev: usize, end: usize) {
     let prev = LogId::new(prev_term, prev as LogIndex);
     let new = &leader[prev.index as usize..end];
     one.append(2, 4, prev, new, 0);
+
     let expected = reference(follower, prev, new);
     let (ack, after) = one.last_ack();
     let case = format!("{follower:?} gets {new:?} after {prev}");
@@ -137,6 +138,7 @@ fn check_append(follower: &[Term], leader: &[Term], prev: usize, end: usize) {
             assert_eq!(ack.status, AppendStatus::Conflict, "{case}");
         }
     }
+
     let log = expected.unwrap_or_else(|| follower.to_vec());
     let kept = follower.iter().zip(&log).take_while(|(a, b)| a == b).count();
     let write = one.writes().into_iter().find(|write| write.hard_state.is_none());
@@ -144,6 +146,7 @@ fn check_append(follower: &[Term], leader: &[Term], prev: usize, end: usize) {
     let expected = (kept < follower.len()).then_some(kept as LogIndex + 1);
     assert_eq!(truncated, expected, "{case}");
     assert_eq!(write.is_some(), log != follower, "{case}");
+
     let last_write = one.writes().last().map(|write| write.id);
     assert_eq!(after, last_write, "{case}: the ack waits for the term and the entries");
 }
@@ -164,6 +167,7 @@ fn acks_of_another_incarnation_epoch_or_term_do_not_count() {
     let mut one = leading(&[1, 2]);
     let append = *one.appends_to(2).last().expect("a probe");
     let good = matched(2, append, 3);
+
     let mut wiped = replica(2);
     wiped.incarnation = incarnation(2, 9);
     let mut reborn = good;
@@ -171,6 +175,7 @@ fn acks_of_another_incarnation_epoch_or_term_do_not_count() {
     one.tell_as(wiped, Message::AppendAck(good));
     one.tell_as(wiped, Message::AppendAck(reborn));
     one.tell(2, Message::AppendAck(reborn));
+
     let mut stale = good;
     stale.epoch = 6;
     one.tell(2, Message::AppendAck(stale));
@@ -179,6 +184,7 @@ fn acks_of_another_incarnation_epoch_or_term_do_not_count() {
     one.tell(2, Message::AppendAck(stale));
     one.tell_as(ReplicaId::new(9, incarnation(9, 1)), Message::AppendAck(good));
     assert_eq!(one.core.match_of(2), 0);
+
     one.tell(2, Message::AppendAck(good));
     assert_eq!(one.core.match_of(2), 3);
 }
@@ -213,10 +219,12 @@ fn any_order_and_duplication_is_safe() {
             delay: (200, 10_000),
             ..Faults::NONE
         };
+
         for _ in 0..60 {
             cores.run_for(T_MAX / 10);
             cores.ids().for_each(|node| cores.propose(node, 5));
         }
+
         assert!(cores.observer.committed() > 30, "seed {seed}: {} only", cores.observer.committed());
         recovers(&mut cores);
     }
@@ -233,6 +241,7 @@ fn the_window_is_bounded_in_appends_and_bytes() {
         one.connect(2, 7);
         one.settle();
         ack(&mut one, 2, 3);
+
         let before = one.appends_to(2).len();
         for _ in 0..10 {
             one.now += PACED;
@@ -243,6 +252,7 @@ fn the_window_is_bounded_in_appends_and_bytes() {
         assert_eq!(sent.len() - before, fit, "{count} appends, {bytes} bytes");
         let seqs = sent.iter().map(|append| append.seq);
         assert!(seqs.eq(0..sent.len() as u64), "+1 for every append");
+
         ack(&mut one, 2, 3 + fit as u64);
         assert_eq!(one.appends_to(2).len(), sent.len() + 1, "the rest in one append");
         assert_eq!(one.core.match_of(2), 3 + fit as u64);
@@ -260,16 +270,19 @@ fn while_an_append_is_under_way_the_next_leave_at_a_pace() {
         one.settle();
         one.appends_to(2).len() - before
     };
+
     let sent: Vec<usize> = (0..4).map(|_| propose(&mut one)).collect();
     assert_eq!(sent, [1, 1, 1, 1]);
     let due = one.core.deadline();
     assert!(due > began && due <= began + PACED, "{began} to {due}");
+
     one.now = due;
     one.feed(Input::Tick);
     one.settle();
     let last = *one.appends_to(2).last().expect("another");
     assert_eq!((one.appends_to(2).len() - before, last.prev.index), (2, 4));
     assert!(one.core.deadline() > due, "nothing waits any more");
+
     assert_eq!(propose(&mut one), 2, "and the next gathers again");
     one.tell(2, Message::AppendAck(matched(2, last, 7)));
     one.settle();
@@ -285,14 +298,17 @@ fn the_sync_of_overwritten_entries_does_not_make_new_ones_durable() {
     let new = one.writes().last().expect("entries 3 and 4 again").id;
     let (ack, after) = one.last_ack();
     assert_eq!((ack.match_index, after), (4, Some(new)));
+
     one.durable(old);
     assert_eq!(one.core.durable(), 2, "entries 3 and 4 of term 2 are gone");
     one.append(3, 3, LogId::new(3, 3), &[3], 0);
     assert_eq!(one.last_ack().1, Some(new));
+
     one.durable(new);
     assert_eq!(one.core.durable(), 4);
     one.append(3, 3, LogId::new(3, 3), &[3], 0);
     assert_eq!(one.last_ack().1, None, "all of it is durable now");
+
     one.append(2, 4, LogId::new(2, 2), &[4], 0);
     assert_eq!(one.core.durable(), 2, "a truncation takes durability back");
 }
@@ -402,6 +418,7 @@ fn a_window_without_answers_is_probed_again() {
     one.feed(Input::Propose { count: 1 });
     one.settle();
     let lost = *one.appends_to(2).last().expect("entry 4");
+
     let sent = one.now;
     while *one.appends_to(2).last().expect("entry 4") == lost {
         assert!(one.now - sent <= 2 * T_MAX, "the window is given up in time");
@@ -411,6 +428,7 @@ fn a_window_without_answers_is_probed_again() {
         }
         one.settle();
     }
+
     let again = one.appends_to(2).last().expect("entry 4").prev;
     assert_eq!(again.index, lost.prev.index + 1, "behind what was sent");
 }
@@ -449,11 +467,13 @@ fn an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arri
     one.settle();
     let (slow, last) = *offers(&one).last().expect("entry 4");
     assert_eq!((slow.prev.index, last), (3, 4));
+
     let asked = silence(&mut one, 5 * T_MAX);
     assert!(asked.len() > 2, "{asked:?}");
     assert!(asked.iter().all(|append| append.prev.index == last));
     one.tell(2, Message::AppendAck(matched(2, slow, 4)));
     assert_eq!(one.core.match_of(2), 4);
+
     // What was asked first is answered late too; from then on entries leave again.
     one.feed(Input::Propose { count: 1 });
     one.settle();
@@ -461,6 +481,7 @@ fn an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arri
     one.tell(2, Message::AppendAck(matched(2, asked[0], 4)));
     one.now += PACED;
     one.settle();
+
     let next = offers(&one).split_off(before);
     assert_eq!(next.len(), 1, "{next:?}");
     assert_eq!((next[0].0.prev.index, next[0].1), (4, 5));
@@ -504,6 +525,7 @@ fn a_refused_append_is_retried_without_an_event_of_the_transport() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead(2);
     one.connect(2, 7);
+
     let start = one.out.len();
     let mut out = Vec::new();
     one.core.step(one.now, Input::Settle, &mut out);
@@ -514,6 +536,7 @@ fn a_refused_append_is_retried_without_an_event_of_the_transport() {
     one.feed(Input::Replicated { to: 2, seq: seq.expect("a probe"), sent: None });
     one.settle();
     assert_eq!(one.appends_to(2).len(), 0, "not at once");
+
     one.out.truncate(start);
     one.now += HEARTBEAT;
     one.feed(Input::Tick);
@@ -528,15 +551,18 @@ fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
     one.settle();
+
     let append = *one.appends_to(2).last().expect("entry 4");
     let mut lost = matched(2, append, 0);
     lost.status = AppendStatus::Conflict;
     lost.conflict = LogId::new(1, 1);
     let before = one.appends_to(2).len();
+
     one.tell(2, Message::AppendAck(lost));
     one.settle();
     assert_eq!(one.core.match_of(2), 3, "what it promised is not taken back");
     assert_eq!(one.appends_to(2).len(), before);
+
     one.now += HEARTBEAT;
     one.feed(Input::Tick);
     one.settle();
@@ -562,6 +588,7 @@ fn an_idle_cluster_converges_after_every_cut() {
         let mut cores = led(seed, 3);
         let leads = leader(&cores).expect("led");
         let other = 1 + leads % 3;
+
         let ways = [(leads, other), (other, leads)].into_iter().enumerate();
         let which = cores.rng.between(1, 16) as usize;
         for (at, (from, to)) in ways {
@@ -571,9 +598,11 @@ fn an_idle_cluster_converges_after_every_cut() {
                 }
             }
         }
+
         cores.propose(leads, 4);
         let pause = cores.rng.between(0, 3 * T_MAX);
         cores.run_for(pause);
+
         cores.net.mend();
         let equal = cores.run_while(6 * T_MAX, converged);
         assert!(equal, "seed {seed}: the logs stay unequal without a new command");

@@ -81,6 +81,7 @@ impl Nemesis {
             12 => cores.node_mut(node).frozen_until = cores.now + cores.rng.between(0, 3 * T_MAX),
             _ => self.wipe(cores, node),
         }
+
         self.revive(cores);
     }
 
@@ -127,6 +128,7 @@ fn chaos(cores: &mut Cores, time: Micros, wipes_left: usize, mut operate: impl F
     let mut nemesis = Nemesis { wipes_left };
     let pace = [60, 150, 400][cores.rng.between(0, 3) as usize] * MS;
     let mut strike_at = cores.now;
+
     while cores.now < end {
         let pause = cores.rng.between(0, 40 * MS);
         cores.run_for(pause);
@@ -135,6 +137,7 @@ fn chaos(cores: &mut Cores, time: Micros, wipes_left: usize, mut operate: impl F
             cores.propose(node, count);
         }
         operate(cores);
+
         if cores.now >= strike_at {
             strike_at = cores.now + cores.rng.between(0, 2 * pace);
             nemesis.strike(cores);
@@ -235,6 +238,7 @@ fn operate(cores: &mut Cores) {
     let Some(members) = core.and_then(|core| core.configuration()).cloned() else {
         return;
     };
+
     let change = |change| Input::Change { expected: None, changes: vec![change] };
     let input = match cores.rng.between(0, 16) {
         0..=2 => {
@@ -251,6 +255,7 @@ fn operate(cores: &mut Cores) {
         12 if cores.chance(300) => Input::Quarantine { index: 1 },
         _ => return cores.take_snapshot(node),
     };
+
     cores.feed(node, input, None);
     cores.settle_or_burst(node);
     cores.check_against_restart(node);
@@ -271,24 +276,28 @@ impl News {
         if !cores.is_up(node) || !cores.is_up(other) {
             return;
         }
+
         let commit = cores.core(other).commit();
         if let Some(term) = cores.core(other).term_at(commit) {
             let before = cores.core(node).commit();
             cores.call(node, |core, out| core.learn_commit(LogId::new(term, commit), out));
             self.commits += u64::from(cores.core(node).commit() > before);
         }
+
         if let Some(leader) = leader(cores).filter(|leader| *leader != other) {
             let now = cores.now;
             let fitness = cores.core(other).fitness(now);
             cores.call(leader, |core, _| core.note_fitness(now, other, fitness));
             self.declines += u64::from(fitness.declines);
         }
+
         if let Some(index) = cores.core(node).importing()
             && cores.chance(200)
         {
             cores.feed(node, Input::Applied { index }, None);
             self.imports += 1;
         }
+
         cores.settle_or_burst(node);
     }
 }
@@ -315,11 +324,13 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         cores.audited = true;
         cores.has_stores = !seed.is_multiple_of(4);
         cores.run_for(T_MAX);
+
         cores.faults = faults(&mut cores);
         chaos(&mut cores, 3_000 * MS, 0, |cores| {
             operate(cores);
             cores.ids().for_each(|node| news.bring(cores, node));
         });
+
         for node in cores.ids() {
             if cores.is_up(node) && cores.core(node).quarantined().is_some() {
                 cores.crash(node);
@@ -331,6 +342,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
             cores.feed(node, Input::NoRoom(false), None);
         }
         cores.run_for(2 * T_MAX);
+
         // These cores have no applier, and a priority counts only for a voter that has applied as much as its leader.
         cores.run_while(10 * T_MAX, converged);
         for node in cores.ids() {
@@ -339,6 +351,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         }
         assert!(cores.run_while(50 * T_MAX, at_rest), "it never rests");
         recovers(&mut cores);
+
         for node in cores.ids() {
             let (id, index) = (cores.now, cores.observer.committed());
             cores.feed(node, Input::Read { id }, None);
@@ -347,6 +360,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         }
         installs += cores.installs;
     });
+
     let counts = [installs, news.commits, news.imports, news.declines];
     eprintln!("{installs} installs, {news:?}");
     assert!(!counts.contains(&0) || number("CONVEYOR_SIM_SEED").is_some());
@@ -384,14 +398,17 @@ fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
         cores.run_for(3 * T_MAX);
         let first = leader(&cores).expect("a leader");
         let (other, joint) = (3 - first, cores.core(first).last().index + 1);
+
         let change = Input::Change { expected: None, changes: vec![leave(first)] };
         cores.feed(first, change, None);
         assert!(cores.run_while(T_MAX, |cores| cores.node(other).disk.live.last() == joint));
         cores.net.cut(first, other);
         cores.run_for(3 * T_MAX);
         assert_eq!(cores.core(first).last().index, joint + 1);
+
         heal(&mut cores);
         assert!(cores.run_while(100 * T_MAX, |cores| leader(cores) == Some(other)));
+
         // The first leader knows now that it has left.
         cores.net.cut(first, other);
         cores.run_for(3 * T_MAX);

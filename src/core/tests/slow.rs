@@ -44,6 +44,7 @@ fn a_leader_is_elected_within_ten_seconds_and_stays() {
             if seed % 4 == 3 {
                 cores.crash(1 + old % 5);
             }
+
             let new = serving(&mut cores, 10 * SECOND);
             let term = cores.core(new).term();
             cores.propose(new, 1);
@@ -126,12 +127,15 @@ fn failed_campaigns_stretch_timeouts_up_to_a_bound_until_a_leader_is_heard() {
         let expected = T_MIN + stretch..=T_MAX + stretch * 3 / 2;
         assert!(expected.contains(&timeout), "{timeout} for {stretch}");
     };
+
     for times in [0, 0, 0, 1, 2, 4, 8, 16, 32, 64] {
         fails(&mut one, (times * T_MAX).min(MAX_STRETCH));
     }
+
     let term = one.core.term();
     one.tell(2, Message::Heartbeat(heartbeat(term, 0)));
     assert!(one.core.deadline() <= one.now + T_MAX);
+
     // The promise on which a lease rests is the configured one.
     for (wait, reason) in [(T_MIN - 1, VoteReason::Sticky), (1, VoteReason::Granted)] {
         one.now += wait;

@@ -71,6 +71,7 @@ fn nothing_else_changes_the_log_during_an_installation() {
     let restores = count(&one, |output| matches!(output, Output::Restore { .. }));
     assert_eq!(restores, 1);
     assert_eq!(acks(&one), [(SnapshotStatus::Installing, None)]);
+
     one.out.clear();
     one.append(2, 3, LogId::new(1, 1), &[3, 3], 3);
     one.feed(received(SnapshotMark { id: 78, ..mark(3, 12) }));
@@ -84,12 +85,14 @@ fn nothing_else_changes_the_log_during_an_installation() {
     let [(SnapshotStatus::Busy, _), (SnapshotStatus::Installing, _)] = acks(&one)[..] else {
         panic!("{:?}", one.out);
     };
+
     one.feed(restored(mark(3, 9), true));
     assert_eq!(installs(&one).len(), 1);
     assert_eq!(one.core.log_start(), LogId::new(3, 9));
     assert_eq!((one.core.last().index, one.core.commit()), (9, 9));
     let (id, _) = installs(&one)[0];
     assert_eq!(acks(&one)[2], (SnapshotStatus::Installed, Some(id)));
+
     one.append(2, 3, LogId::new(3, 9), &[3], 10);
     assert_eq!((one.core.last().index, one.core.commit()), (10, 10));
 }
@@ -220,6 +223,7 @@ fn a_snapshot_of_another_cluster_is_refused_and_a_blank_node_accepts_any() {
     blank.feed(restored(mark(3, 9), true));
     assert_eq!(blank.core.genesis(), incarnation(1, 1));
     assert!(!blank.core.is_blank());
+
     let mut one = follower();
     one.feed(Input::Snapshot(SnapshotInput::Received {
         from: replica(2),
@@ -250,12 +254,14 @@ fn leader() -> Script {
     };
     let list = BootstrapMembers::default();
     let mut one = Script::start(1, recovered, list);
+
     one.time_out();
     let asked = one.last_request();
     for peer in [2, 3] {
         let reply = super::support::script::grant(peer, asked);
         one.tell(peer, Message::PreVoteReply(reply));
     }
+
     let write = one.writes().last().expect("the own vote").id;
     one.durable(write);
     let asked = one.last_request();
@@ -263,6 +269,7 @@ fn leader() -> Script {
         one.tell(peer, Message::VoteReply(super::support::script::grant(peer, asked)));
     }
     assert!(one.core.is_leader());
+
     (2..=4).for_each(|peer| one.connect(peer, 7));
     one.settle();
     one
@@ -305,13 +312,16 @@ fn a_peer_that_needs_compacted_entries_gets_a_snapshot_and_then_entries() {
     lacks(&mut one, 2, 1);
     assert_eq!(offers(&one), [2]);
     assert_eq!(one.core.peer(2).expect("a peer").snapshot, Some(6));
+
     let appends = one.appends_to(2).len();
     one.feed(Input::Propose { count: 3 });
     one.settle();
     assert_eq!(one.appends_to(2).len(), appends, "nothing goes beside it");
+
     ack(&mut one, 2, SnapshotStatus::Receiving, 512);
     let chunk = Output::SendChunks { to: 2, id: ID, offset: 512 };
     assert_eq!(count(&one, |output| format!("{output:?}") == format!("{chunk:?}")), 1);
+
     ack(&mut one, 2, SnapshotStatus::Installed, 0);
     one.settle();
     assert_eq!(one.core.peer(2).expect("a peer").match_index, 6);
@@ -362,10 +372,12 @@ fn an_unanswered_offer_is_repeated_with_growing_pauses() {
     one.settle();
     let last = one.core.last();
     assert_eq!(one.core.commit(), last.index);
+
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(last.term, last.index)))));
     one.feed(Input::Snapshot(SnapshotInput::Compacted(last)));
     one.connect(2, 8);
     one.settle();
+
     let again = unanswered_offers(&mut one);
     assert!(again.abs_diff(tries) <= 1, "{tries}, then {again}");
 }
@@ -400,6 +412,7 @@ fn the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory()
             one.connect(2, epoch);
             one.settle();
         }
+
         for (directory, repairing) in [(2, true), (1, false)] {
             one.feed(Input::PeerUp {
                 peer: ReplicaId::new(2, incarnation(2, directory)),
@@ -434,6 +447,7 @@ fn a_slow_chunk_does_not_repeat_the_offer() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     others_have_all(&mut one);
+
     for piece in 1..=20 {
         let until = one.now + 5 * T_MAX;
         while one.now < until {
@@ -447,6 +461,7 @@ fn a_slow_chunk_does_not_repeat_the_offer() {
         ack(&mut one, 2, SnapshotStatus::Receiving, 512 * piece);
         one.settle();
     }
+
     assert!(one.core.is_leader());
     let tries = offers(&one).len();
     assert!(tries <= 3, "{tries}");
@@ -458,6 +473,7 @@ fn at_most_two_snapshots_are_sent_at_a_time() {
     (2..=4).for_each(|peer| lacks(&mut one, peer, 1));
     assert_eq!(offers(&one), [2, 3]);
     assert_eq!(one.core.peers[&4].unanswered_since, None, "it only waits");
+
     ack(&mut one, 2, SnapshotStatus::Installed, 0);
     one.settle();
     let until = one.now + 4 * T_MAX;
@@ -469,6 +485,7 @@ fn at_most_two_snapshots_are_sent_at_a_time() {
         }
         one.settle();
     }
+
     assert_eq!(offers(&one)[2], 4);
 }
 
@@ -531,6 +548,7 @@ fn an_answer_about_another_snapshot_does_not_count() {
     let newer = SnapshotMark { id: ID + 1, ..mark(2, 8) };
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(newer))));
     lacks(&mut one, 2, 1);
+
     let progress = |one: &Script| {
         let peer = &one.core.peers[&2];
         let deadline = peer.answer_deadline(T_MAX);
@@ -538,6 +556,7 @@ fn an_answer_about_another_snapshot_does_not_count() {
     };
     let (before, outputs) = (progress(&one), one.out.len());
     assert_eq!(before.0, Some(newer));
+
     for status in [Receiving, Busy, Refused, Damaged, Installing, Installed] {
         one.now += 1;
         ack(&mut one, 2, status, 0);

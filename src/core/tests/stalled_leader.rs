@@ -98,15 +98,18 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     one.feed(Input::Propose { count: 1 });
     one.settle();
     one.feed(Input::DiskStalls(true));
+
     for node in [2, 3] {
         go_on(&mut one, T_MAX / 2, |_| ());
         assert!(!one.core.is_transferring(), "before node {node} has the entry");
         let append = *one.appends_to(node).last().expect("an append");
         one.tell(node, Message::AppendAck(matched(node, append, 4)));
     }
+
     go_on(&mut one, T_MAX, |_| ());
     let stays = one.core.is_leader() && !one.core.is_transferring();
     assert!(stays, "their disks were not much faster");
+
     go_on(&mut one, 4 * T_MAX, |_| ());
     let why = "its disk has not answered for an election timeout";
     assert_eq!(one.events().last(), Some(&Event::SteppedDown { term: 3, why }));
@@ -148,6 +151,7 @@ fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
     let (ack, after) = two.last_ack();
     assert_eq!(ack.status, AppendStatus::Matched);
     let write = after.expect("it waits for the write");
+
     two.feed(Input::DiskStalls(true));
     for (prev, terms) in [(LogId::new(2, 2), &[3][..]), (LogId::new(3, 3), &[])] {
         two.append(1, 3, prev, terms, 2);
@@ -155,11 +159,13 @@ fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
         assert_eq!((ack.status, ack.match_index), (AppendStatus::Busy, 0));
         assert!(after.is_none_or(|after| after < write), "{after:?}");
     }
+
     two.append(1, 3, LogId::new(3, 3), &[3], 2);
     assert_eq!(two.terms(), [1, 2, 3, 3], "new entries are kept");
     assert!(two.last_ack().1 > Some(write), "and acknowledged later");
     two.append(1, 3, LogId::new(1, 1), &[2], 2);
     assert_eq!(two.last_ack().0.status, AppendStatus::Matched, "that is durable");
+
     two.durable(write);
     two.feed(Input::DiskStalls(false));
     two.append(1, 3, LogId::new(2, 2), &[3, 3], 2);

@@ -38,6 +38,7 @@ fn messages(one: &Script, term: Term, incarnation: Incarnation) -> Vec<Message> 
     (ack.incarnation, beat.incarnation) = (incarnation, incarnation);
     let (index, target) = (Some(2), replica(1).incarnation);
     let (offset, crc) = (0, 0);
+
     vec![
         Message::Append(append),
         Message::AppendAck(ack),

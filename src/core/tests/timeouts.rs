@@ -40,6 +40,7 @@ fn every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_time
         |two| two.append(1, 3, LogId::new(3, 9), &[], 0),
         |two| two.tell(1, offer(3, LogId::new(3, 9))),
     ];
+
     for hear in messages {
         lasts(T_MIN, |wait| {
             let mut two = Script::new(2, 3, &[1, 2], 3);
@@ -48,6 +49,7 @@ fn every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_time
                 hear(&mut two);
                 assert!((T_MIN..=T_MAX).contains(&(two.core.deadline() - two.now)));
             }
+
             two.now += wait;
             two.tell(3, Message::Vote(request(3, 4, LogId::new(3, 9))));
             two.last_vote_reply().0.reason == VoteReason::Sticky
@@ -67,6 +69,7 @@ fn either_kind_of_answer_keeps_a_leader_and_a_target_for_a_time() {
             pass(&mut one, wait, &[]);
             one
         };
+
         lasts(T_MAX, |wait| silent_for(wait).core.is_leader());
         lasts(T_MIN, |wait| {
             let mut one = silent_for(wait);
@@ -110,6 +113,7 @@ fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
         assert!(again.iter().all(|append| append.prev.index == behind));
         again.is_empty()
     };
+
     let two_in_flight = || {
         let mut one = Script::leading();
         one.acked(2);
@@ -118,6 +122,7 @@ fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
         propose(&mut one);
         one
     };
+
     lasts(T_MIN, |wait| nothing_sent(Script::leading(), wait));
     lasts(T_MAX - PACED, |wait| nothing_sent(two_in_flight(), wait));
     lasts(HEARTBEAT, |wait| {
@@ -136,6 +141,7 @@ fn an_append_waits_longer_for_a_slow_disk_but_not_until_the_link_counts_as_broke
         lasts(limit, |wait| {
             let mut one = Script::leading();
             one.acked(2);
+
             // The first entry after a new stream is not timed.
             pass(&mut one, 2 * HEARTBEAT, &[2, 3]);
             propose(&mut one);
@@ -143,6 +149,7 @@ fn an_append_waits_longer_for_a_slow_disk_but_not_until_the_link_counts_as_broke
             pass(&mut one, took, &[2, 3]);
             one.acked(2);
             one.feed(Input::Tick);
+
             pass(&mut one, 2 * HEARTBEAT, &[2, 3]);
             propose(&mut one);
             one.out.clear();
@@ -161,17 +168,20 @@ fn entries_that_timed_out_are_sent_again_only_if_the_peer_lacks_them() {
         (AppendStatus::Conflict, 4, 4),
         (AppendStatus::Conflict, 2, 3),
     ];
+
     for (status, holds, goes_on_behind) in cases {
         let mut one = Script::leading();
         one.acked(2);
         one.feed(Input::Propose { count: 2 });
         one.sync();
         pass(&mut one, T_MAX + 1, &[2, 3]);
+
         let probe = one.last_append_to(2);
         assert_eq!(probe.prev.index, 5);
         let conflict = LogId::new(one.core.term_at(holds).unwrap_or(0), holds);
         let ack = AppendAck { status, conflict, ..matched(2, probe, 5) };
         one.tell(2, Message::AppendAck(ack));
+
         one.out.clear();
         propose(&mut one);
         pass(&mut one, HEARTBEAT + 1, &[2, 3]);
@@ -189,12 +199,14 @@ fn an_append_before_a_refused_one_counts_when_it_is_durable() {
         one.last_append_to(2)
     });
     assert_eq!((stored.prev.index, refused.prev.index), (3, 4));
+
     let conflict = refused.prev;
     let answer = |status, append| Message::AppendAck(AppendAck { status, conflict, ..matched(2, append, 0) });
     one.tell(2, answer(AppendStatus::Busy, refused));
     pass(&mut one, HEARTBEAT + 1, &[2, 3]);
     let probe = one.last_append_to(2);
     assert_eq!(probe.prev.index, 5);
+
     one.tell(2, answer(AppendStatus::Conflict, probe));
     one.tell(2, Message::AppendAck(matched(2, stored, 4)));
     assert_eq!(one.core.match_of(2), 4);
@@ -212,6 +224,7 @@ fn a_late_answer_counts_only_if_it_accepts_entries_of_the_log() {
         pass(&mut one, 2 * T_MIN, &[2, 3]);
         let probes = one.appends_to(2);
         assert_eq!(probes.len(), 3);
+
         let ack = matched(2, probes[1], index);
         one.tell(2, Message::AppendAck(AppendAck { status, ..ack }));
         let peer = &one.core.peers[&2];

@@ -80,6 +80,7 @@ fn a_transfer_ends_after_an_election_timeout_or_a_refusal() {
         one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
         one.time_out();
     }
+
     let expected = [TransferError::Refused, TransferError::UnderWay, TransferError::TimedOut];
     assert_eq!(failures(&one), expected);
     assert!(one.core.is_leader(), "it leads on");
@@ -105,10 +106,12 @@ fn a_transfer_ends_with_its_term() {
         assert!(one.core.is_transferring() && failures(&one).is_empty());
         one.tell(2, Message::Heartbeat(heartbeat(term, 0)));
         assert!(!one.core.is_leader() && !one.core.is_transferring());
+
         one.lead(3);
         one.durable(one.writes().last().expect("the no-op").id);
         one.settle();
         one.out.clear();
+
         acked_anew(&mut one, 2);
         one.now += HEARTBEAT;
         one.feed(Input::Tick);
@@ -143,6 +146,7 @@ fn a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
         two.tell(from, message);
         two.core.role()
     };
+
     for wrong in [urge(2, LogId::new(3, 3)), urge(2, LogId::new(2, 1)), urge(3, last)] {
         let mut two = follower();
         assert_eq!(role(&mut two, 1, wrong), RaftRole::Follower);
@@ -151,10 +155,12 @@ fn a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
         assert!(refused, "{reply:?}");
     }
     assert_eq!(role(&mut follower(), 3, urge(2, last)), RaftRole::Follower);
+
     let mut two = follower();
     assert_eq!(role(&mut two, 1, urge(2, last)), RaftRole::Candidate);
     assert_eq!(two.core.term(), 4);
     assert!(two.last_request().transfer, "it says why it asks");
+
     let round = two.last_request().round;
     assert_eq!(role(&mut two, 1, urge(2, last)), RaftRole::Candidate);
     assert_eq!(two.last_request().round, round, "said twice, done once");
@@ -202,6 +208,7 @@ fn a_transfer_takes_less_than_a_heartbeat() {
 fn a_target_that_was_slow_to_get_the_log_has_a_whole_timeout_for_its_vote() {
     let mut one = leading();
     one.feed(Input::HandOver { to: Some(3) });
+
     let run = |one: &mut Script, time| {
         let end = one.now + time;
         while one.now < end {
@@ -210,6 +217,7 @@ fn a_target_that_was_slow_to_get_the_log_has_a_whole_timeout_for_its_vote() {
             one.settle();
         }
     };
+
     run(&mut one, T_MAX / 2);
     acked_anew(&mut one, 3);
     run(&mut one, T_MAX - HEARTBEAT);

@@ -26,6 +26,7 @@ fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
     let first = Inflight { seq: 0, bytes: 1, sent_at: 0 };
     window.sent(first, false);
     window.answered(idle, 0);
+
     let (mut seq, mut waiting, mut waited) = (1, Vec::new(), 0);
     // What comes before the mean has settled does not count.
     let (settled, end) = (1_000_000, 2_000_000);
@@ -35,6 +36,7 @@ fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
         if let Some(newest) = window.appends().filter(answered).last().map(|sent| sent.seq) {
             window.answered(now, newest);
         }
+
         waiting.push(now);
         if window.room(settings).is_some() && now >= window.next_send_at() {
             let bytes = waiting.len();
@@ -49,6 +51,7 @@ fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
             }
         }
     }
+
     let entries = (end - settled) / 100;
     Traffic { appends, waited: waited / entries }
 }
@@ -141,6 +144,7 @@ fn the_limits_hold_however_long_answers_take() {
     let append = |seq, bytes| Inflight { seq, bytes, sent_at: 0 };
     window.sent(append(0, 100), false);
     assert!(window.answered(1_000_000, 0));
+
     let mut send = |seq, bytes| {
         let room = window.room(&settings);
         if room.is_some() {
@@ -148,10 +152,12 @@ fn the_limits_hold_however_long_answers_take() {
         }
         room
     };
+
     assert_eq!(send(1, 100), Some(250));
     assert_eq!(send(2, 100), Some(150));
     assert_eq!(send(3, 50), Some(50));
     assert_eq!(send(4, 1), None);
+
     assert!(window.answered(1, 1) && !window.answered(1, 1));
     assert_eq!((window.bytes(), window.room(&settings)), (150, Some(100)));
     window.clear();

@@ -114,6 +114,7 @@ impl fmt::Display for Operation {
                 write!(f, "set key {key} from {expected} to {new}")?;
             }
         }
+
         match self.outcome {
             Outcome::Unknown => write!(f, ", outcome unknown"),
             Outcome::Refused => write!(f, ", not applied"),

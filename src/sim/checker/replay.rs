@@ -60,6 +60,7 @@ fn replay(history: &History, reads: &[LocalRead], positions: &[Option<u64>]) -> 
     let read = reads.iter().map(|read| read.position);
     let last = positions.iter().flatten().copied().chain(read).max();
     let mut log = vec![Slot::default(); last.map_or(0, |last| last as usize + 1)];
+
     for (one, position) in history.operations.iter().zip(positions) {
         let Some(slot) = position.and_then(|position| log.get_mut(position as usize)) else {
             continue;
@@ -71,11 +72,13 @@ fn replay(history: &History, reads: &[LocalRead], positions: &[Option<u64>]) -> 
             return Err(format!("two operations at one position of the log:\n{one}\n{other}"));
         }
     }
+
     for read in reads {
         if let Some(slot) = log.get_mut(read.position as usize) {
             slot.reads.push(read);
         }
     }
+
     // By key: the value, and the operation that wrote it.
     let mut registers: HashMap<u64, (u64, Option<&Operation>)> = HashMap::new();
     for slot in &log {
@@ -92,6 +95,7 @@ fn replay(history: &History, reads: &[LocalRead], positions: &[Option<u64>]) -> 
                 *register = (next, Some(one));
             }
         }
+
         for read in &slot.reads {
             let register = registers.get(&read.key).copied().unwrap_or_default();
             if register.0 != read.value {
@@ -165,6 +169,7 @@ impl LocalReads {
                  number {position}"
             ));
         }
+
         *before = index;
         Ok(())
     }

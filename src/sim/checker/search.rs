@@ -80,6 +80,7 @@ fn explained(operations: &[Operation], steps: usize) -> Option<bool> {
             path.pop();
             continue;
         };
+
         search.take(step.nth);
         if !visited.insert((search.done.clone(), step.value)) {
             search.put_back(step.nth);
@@ -157,6 +158,7 @@ impl Search {
         while self.low < self.answered && self.is_done(self.low) {
             self.low += 1;
         }
+
         let mut first_answer = usize::MAX;
         let mut open = Vec::new();
         let answered = self.operations.iter().enumerate().take(self.answered);
@@ -172,6 +174,7 @@ impl Search {
             }
         }
         open.sort_unstable_by_key(|(at, ..)| std::cmp::Reverse(*at));
+
         let value = taken.map_or(0, |step| step.value);
         let without = taken.and_then(|step| step.without);
         let mut untried = self.unknown(value, without, first_answer);
@@ -190,6 +193,7 @@ impl Search {
                 untried.push(step);
             }
         }
+
         Frame { taken, untried }
     }
 

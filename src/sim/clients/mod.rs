@@ -168,11 +168,13 @@ impl<W: Workload> Clients<W> {
         let Some((client, command)) = self.next(workload) else {
             return Ok(());
         };
+
         let id = self.proposed;
         let payload = Limits::of(workload).encode::<W::Machine>(id, None, &command)?;
         invariants.propose(id, &payload)?;
         let observed = workload.observes(&command);
         let operation = observed.map(|observed| self.history.invoke(client, id, observed));
+
         let short = operation.is_some() && self.habits.chance(500);
         let deadline = local + if short { SHORT_TIMEOUT } else { self.order.timeout(TIMEOUT) };
         let (reply, answer) = oneshot::channel();
@@ -180,6 +182,7 @@ impl<W: Workload> Clients<W> {
         route.set_on(&mut proposal);
         self.order.propose(id, (context.me.node, life), &mut proposal);
         context.inbox.propose(proposal);
+
         self.pending.push(Pending {
             id,
             client,
@@ -221,6 +224,7 @@ impl<W: Workload> Clients<W> {
                 ready.how, ready.floor
             ));
         }
+
         self.floor = self.floor.max(position);
         Ok(())
     }
@@ -259,6 +263,7 @@ impl<W: Workload> Clients<W> {
             self.check_answer(workload, invariants, pending, answer)?;
         }
         answered |= self.poll_sessions(workload, invariants, node, local)?;
+
         if answered || self.habits.chance(50) {
             self.read_locally(workload, invariants, node)?;
         }
@@ -294,6 +299,7 @@ impl<W: Workload> Clients<W> {
                 self.unknown += 1;
             }
         }
+
         self.may_retry(pending);
         Ok(())
     }
@@ -313,10 +319,12 @@ impl<W: Workload> Clients<W> {
         } else {
             self.without_response += 1;
         }
+
         if let Some(operation) = pending.operation {
             let answer = response.map_or(Answer::Done, |response| workload.answers(response));
             self.history.answer(operation, answer);
         }
+
         if pending.route.reads_own_write(response.is_some()) {
             let Request { node, life, .. } = pending.request;
             self.reads.answered(node, life, position);

@@ -76,6 +76,7 @@ impl Order {
                 }
             };
         }
+
         self.proposed.push((id, at, Group::Proposer(proposal.proposer)));
         self.forwarded.extend(proposal.forward.then_some(id));
     }
@@ -112,6 +113,7 @@ impl Order {
                 }
                 continue;
             };
+
             let ahead = match group {
                 Group::Proposer(Proposer::Call) => Group::Proposer(Proposer::Submit),
                 group => group,
@@ -131,6 +133,7 @@ impl Order {
                     at.0
                 ));
             }
+
             latest_of_group.insert((at, group), (id, position));
             let latest = latest_of_process.entry(at).or_default();
             passed += u64::from(position < *latest);

@@ -81,6 +81,7 @@ impl Readers {
                 nth += 1;
                 continue;
             };
+
             read.index = index;
             let behind = index.is_some_and(|index| index > applied);
             // A removed replica may never apply that much; its reader times out.
@@ -88,6 +89,7 @@ impl Readers {
                 nth += 1;
                 continue;
             }
+
             let read = self.pending.swap_remove(nth);
             if read.index.is_some() && !behind {
                 let (counter, how) =

@@ -122,6 +122,7 @@ impl<W: Workload> SessionClients<W> {
         proposal.proposer = Proposer::Call;
         route.set_on(&mut proposal);
         context.inbox.propose(proposal);
+
         self.attempts.push(Attempt {
             request: Request { node: context.me.node, life, deadline, answer },
             route,
@@ -154,12 +155,14 @@ impl<W: Workload> Clients<W> {
         let timeout = if sessions.random.chance(600) { SHORT_TIMEOUT } else { TIMEOUT };
         let deadline = local + self.order.timeout(timeout);
         let client = &mut sessions.clients[nth];
+
         if client.quiet_until > now {
             return Ok(());
         }
         if sessions.random.chance(15) {
             client.quiet_until = now + sessions.random.below(4_000_000);
         }
+
         let Some(session) = client.session else {
             if !sessions.opening.iter().any(|one| one.client == nth) {
                 let answer = put_system(context, SystemEntry::OpenSession, deadline, route);
@@ -169,6 +172,7 @@ impl<W: Workload> Clients<W> {
             }
             return Ok(());
         };
+
         if sessions.random.chance(10) {
             // Commands that are still pending must not take effect after this.
             let entry = SystemEntry::CloseSession(session);
@@ -187,12 +191,14 @@ impl<W: Workload> Clients<W> {
             sessions.put(invariants, context, (life, deadline), route, late);
             return Ok(());
         }
+
         let newest = sessions.next_id;
         let sent = self.choose(nth, workload, invariants)?;
         match self.sessions.clients[nth].sent[sent].id {
             id if id > newest => self.order.propose_in(session, id, (context.me.node, life), route.forwards()),
             id => self.order.repeat(id),
         }
+
         let client = &self.sessions.clients[nth];
         if let Some(encoded) = client.payload(workload, &client.sent[sent], client.sent[0].seq)? {
             self.sessions.put(invariants, context, (life, deadline), route, encoded);
@@ -216,16 +222,19 @@ impl<W: Workload> Clients<W> {
             client.late = client.payload(workload, front, floor)?;
             client.sent.remove(0);
         }
+
         let again = !client.sent.is_empty() && random.chance(450);
         if again || client.sent.len() >= MAX_SENT {
             return Ok(random.below(client.sent.len() as u64) as usize);
         }
+
         sessions.next_id += 1;
         let id = sessions.next_id;
         let command = workload.command(id, random);
         let mut bytes = Vec::new();
         W::Machine::encode(&command, &mut bytes).map_err(|error| format!("the workload's command {id}: {error}"))?;
         invariants.propose(id, &bytes)?;
+
         let observed = workload.observes(&command);
         let who = FIRST_CLIENT + nth as u64;
         let operation = observed.map(|observed| self.history.invoke(who, id, observed));
@@ -249,6 +258,7 @@ impl<W: Workload> Clients<W> {
                 self.sessions.clients[one.client].session = Some(session);
             }
         }
+
         let mut reads = false;
         let attempts = &mut self.sessions.attempts;
         for (one, answer) in take_answered(attempts, |one| &mut one.request, node, local)? {
@@ -276,6 +286,7 @@ impl<W: Workload> Clients<W> {
             // The client has left the session.
             return Ok(());
         };
+
         let sent = client.sent.iter_mut().find(|sent| sent.seq == seq);
         let response = match outcome_of(answer, sent.is_some(), session, invariants)? {
             AttemptOutcome::Applied(response) => response,
@@ -285,6 +296,7 @@ impl<W: Workload> Clients<W> {
             }
             AttemptOutcome::Unknown => return Ok(()),
         };
+
         let Some(sent) = sent else { return Ok(()) };
         let position = invariants.check_answer(sent.id, sent.seen)?;
         let mut bytes = None;
@@ -292,6 +304,7 @@ impl<W: Workload> Clients<W> {
             workload.check(sent.id, position, response)?;
             bytes = W::Machine::encode_response(response);
         }
+
         // A follower that is behind lacks the response, even if the session has kept it.
         let is_comparable = response.is_some() || !one.route.forwards();
         match &sent.answered {
@@ -310,6 +323,7 @@ impl<W: Workload> Clients<W> {
                 self.sessions.acked += 1;
             }
         }
+
         if one.route.reads_own_write(response.is_some()) {
             self.reads.answered(one.request.node, one.request.life, position);
         }
@@ -339,6 +353,7 @@ fn outcome_of<R>(
         Err(ProposeError::Session(refusal)) => refusal,
         Err(_) => return Ok(AttemptOutcome::Unknown),
     };
+
     match refusal {
         SessionRefusal::AnswerNotKept => Ok(AttemptOutcome::Applied(None)),
         SessionRefusal::Expired if invariants.sessions.is_open(session) => {

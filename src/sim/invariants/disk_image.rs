@@ -73,6 +73,7 @@ impl HashChain {
             }
             keep -= 1;
         }
+
         self.0.truncate(keep as usize);
         self.extend(log, last)?;
         Ok(keep + 1)
@@ -87,6 +88,7 @@ impl HashChain {
                 if entry.id.index != self.last() + 1 {
                     return Err(format!("entry {} follows {}", entry.id.index, self.last()));
                 }
+
                 let before = self.hash_at(self.last()).unwrap_or_default();
                 let payload = xxhash_rust::xxh3::xxh3_64(&entry.payload);
                 let (session, command) = session_effect(&entry);
@@ -154,6 +156,7 @@ pub(crate) fn read_disk<S: StateMachine>(
         image.chain.0 = invariants.prefix(start)?;
     }
     image.chain.follow(&log)?;
+
     if !S::ON_DISK {
         check_snapshot(&log, invariants)?;
     }

@@ -279,6 +279,7 @@ impl Invariants {
     ) -> Result<(), String> {
         let open = configurations.iter().filter(|(index, _)| *index > commit);
         check(open.count() <= 1, || format!("quorum_overlap: {who} has more than one change under way"))?;
+
         for pair in configurations.windows(2) {
             let [(_, before), (index, after)] = pair else {
                 continue;
@@ -288,6 +289,7 @@ impl Invariants {
                 format!("quorum_overlap: quorums of the configurations at {index} and before do not intersect")
             })?;
         }
+
         let newest = configurations.iter().rev().find(|(index, _)| *index <= commit);
         if let Some((index, newest)) = newest
             && self.committed_configuration.as_ref().is_none_or(|(known, _)| known < index)
@@ -346,9 +348,11 @@ impl Invariants {
                 format!("committed_immutable: {who} commits another entry {at}")
             });
         }
+
         let last = self.committed.last();
         let fell = last.is_some_and(|last| item.time_us < last.item.time_us);
         check(!fell, || format!("entry {at} is of an earlier log time than the one before"))?;
+
         let mut position = last.map_or(0, |entry| entry.position);
         let takes_effect = self.sessions.commit(at, item.time_us, item.session);
         let applies = |command: &u64| takes_effect && !self.poison.contains(command);
@@ -508,6 +512,7 @@ impl Invariants {
         check(!image.repairing || is_allowed_under_repair(message), || {
             format!("durable_promises: {who} counts while its log is under repair: {message:?}")
         })?;
+
         let term = match message {
             Message::PreVote(_) | Message::PreVoteReply(_) => return Ok(()),
             other => other.term(),
@@ -515,6 +520,7 @@ impl Invariants {
         check(hard.term >= term, || {
             format!("durable_promises: {who} spoke in term {term}, its disk is in {}: {message:?}", hard.term)
         })?;
+
         match message {
             Message::VoteReply(reply) if reply.granted => {
                 let kept = hard.term > term || hard.voted_for.node == to;

@@ -27,6 +27,7 @@ impl<W: Workload> World<W> {
         let Some(process) = host.process.as_deref() else {
             return Ok(());
         };
+
         let me = process.me;
         let core = process.driver.core();
         if let Some(what) = core.contradiction() {
@@ -41,6 +42,7 @@ impl<W: Workload> World<W> {
         if core.lease().is_none() && process.context.lease_index(|| process.last_burst).is_some() {
             return Err(format!("leader_state: {me} shows a lease that it does not have"));
         }
+
         for (index, digest) in core.newest_digests() {
             self.invariants.check_digest(me, index, digest)?;
         }
@@ -75,6 +77,7 @@ impl<W: Workload> World<W> {
         let Some(follower) = peer.process.as_deref() else {
             return Ok(());
         };
+
         let theirs = follower.driver.core();
         let matched = view.matched;
         // Until an installed snapshot is durable in the log, a power cut leaves the log before it.
@@ -87,6 +90,7 @@ impl<W: Workload> World<W> {
                 leader.me, view.who
             ));
         }
+
         let votes = core.configuration().is_some_and(|c| c.is_voter(view.who));
         let until = leader.global(view.lease_until);
         let refuses = follower.global(theirs.refuses_votes_until()) + ROUNDING;
@@ -141,6 +145,7 @@ pub(crate) fn dials_members(core: &RaftCore, nodes: NodeId, dialled: &[PeerAddre
     if right {
         return Ok(());
     }
+
     let at = core.configured_at();
     let members = core.configuration();
     Err(format!("dialled_peers: {me} dials {dialled:?}, its configuration at {at} is {members:?}"))

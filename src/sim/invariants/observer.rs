@@ -32,12 +32,14 @@ impl<W: Workload> World<W> {
                 eprintln!("{:>9} node {} -> {to} {message:?}", self.now, at.node);
             }
         }
+
         self.check_log(at)?;
         self.check_bounds(at)?;
         self.check_snapshots(at)?;
         if self.restart_if_failed(at)? {
             return Ok(());
         }
+
         self.check_network_settings(at)?;
         self.check_memory(at)?;
         self.check_promises(at, sent)?;
@@ -52,6 +54,7 @@ impl<W: Workload> World<W> {
         let Some(process) = host.process.as_deref() else {
             return Ok(());
         };
+
         let (written, removed) = process.writes_and_removes();
         let durable = process.driver.core().durable();
         if let Some(last) = written.iter().find(|last| last.index > durable) {
@@ -60,6 +63,7 @@ impl<W: Workload> World<W> {
                 at.node
             ));
         }
+
         let core = process.driver.core();
         let members = core.configuration().into_iter().flat_map(|c| c.members());
         let sent = members
@@ -71,6 +75,7 @@ impl<W: Workload> World<W> {
                 at.node, mark.last
             ));
         }
+
         let compacted = core.log_start() != process.seen.log_start;
         if W::Machine::ON_DISK && (compacted || !removed.is_empty()) {
             return self.check_store(at, &removed);
@@ -91,10 +96,12 @@ impl<W: Workload> World<W> {
         let start = core.log_start();
         let installs = start.index > core.durable();
         process.seen.log_start = start;
+
         let host = &self.hosts[at.node as usize - 1];
         if host.disk_faults || host.damage.is_some() {
             return Ok(());
         }
+
         let store = self.workload.machine_on(&host.store.after_power_cut());
         let started = store
             .map_err(|error| error.to_string())
@@ -111,6 +118,7 @@ impl<W: Workload> World<W> {
         let Some(why) = self.live(at).failure() else {
             return Ok(false);
         };
+
         let host = self.host(at.node);
         let excused = host.disk_faults || host.damage.is_some();
         let diverged = host.is_diverged();
@@ -124,6 +132,7 @@ impl<W: Workload> World<W> {
         } else if !excused || BROKEN.iter().any(|sign| why.contains(sign)) {
             return Err(format!("node {} has failed: {why}", at.node));
         }
+
         let crash = if self.host(at.node).random.chance(500) { Crash::Kill } else { Crash::PowerCut };
         self.record(|| format!("node {} has failed: {why}", at.node));
         self.poll(at)?;
@@ -168,6 +177,7 @@ impl<W: Workload> World<W> {
         if process.chain.lacks(start) {
             self.live(at).chain.0 = self.invariants.prefix(start)?;
         }
+
         let process = self.live(at);
         let from = process.chain.follow(process.driver.log())?;
         let core = process.driver.core();
@@ -181,9 +191,11 @@ impl<W: Workload> World<W> {
         let knows = core.packed_support();
         let configurations = core.configurations().to_vec();
         let durable = core.durable();
+
         let seen = process.seen;
         process.seen.term = term;
         process.seen.commit = commit;
+
         if commit < seen.commit || term < seen.term {
             return Err(format!("monotonic_state: {me} went back: {seen:?}, now {term} and {commit}"));
         }
@@ -200,6 +212,7 @@ impl<W: Workload> World<W> {
         if leading && level < LARGE_COMMANDS_LEVEL && held.iter().any(|(_, item)| item.is_large) {
             return Err(format!("feature_level: {me} appends a large command at level {level}"));
         }
+
         let committed = process.chain.range(seen.commit + 1..=commit);
         for (index, item) in &held {
             self.invariants.check_entry(me, *index, item)?;
@@ -211,6 +224,7 @@ impl<W: Workload> World<W> {
         for (index, configuration) in known {
             self.invariants.check_configuration(me, *index, configuration)?;
         }
+
         self.mark(&[self.now, at.node, term, commit, last, role as u64]);
         let newest = configurations.last().map_or(0, |(index, _)| *index);
         self.host(at.node).note_configuration(newest, durable, last);
@@ -249,6 +263,7 @@ impl<W: Workload> World<W> {
         let core = process.driver.core();
         let nodes = core.configuration().into_iter().flat_map(|c| c.members());
         let inflight = nodes.filter_map(|member| core.peer(member.replica.node)).map(|peer| peer.inflight_bytes).max();
+
         let bounds = [
             ("uncommitted", load.uncommitted, limits::MAX_UNCOMMITTED),
             ("handed to the applier", load.backlog, load.most_backlog),
@@ -278,6 +293,7 @@ impl<W: Workload> World<W> {
         let Some(configuration) = configuration else {
             return Err(format!("{me} leads without a configuration"));
         };
+
         if first_seen {
             self.record(|| format!("node {} leads term {term}", at.node));
             let mut last_two = configurations.iter().rev().take(2);
@@ -291,11 +307,13 @@ impl<W: Workload> World<W> {
                 self.invariants.check_votes(me, term, &configuration, &durable)?;
             }
         }
+
         if commits {
             self.invariants.check_commit_term(me, term, commit)?;
             self.invariants.check_configurations(me, commit, &configurations)?;
             self.note_replaced_members();
         }
+
         if commits && self.disk_check_is_due() {
             let durable = self.disk_images()?;
             let check = |by| self.invariants.check_commit_durable(me, commit, by, &durable);
@@ -325,6 +343,7 @@ impl<W: Workload> World<W> {
         let applied = process.context.applied::<W::Machine>();
         let me = process.me;
         let index = applied.id.index;
+
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!("monotonic_state: {me} has applied {index}, before {:?}", process.seen));
         }
@@ -335,6 +354,7 @@ impl<W: Workload> World<W> {
             let sessions = process.sessions();
             return Err(format!("bounded_memory: {me} has {sessions} sessions"));
         }
+
         process.seen.applied = index;
         self.invariants.check_applied(me, index, applied.digest)
     }

@@ -81,6 +81,7 @@ impl SessionModel {
         if effect != SessionEffect::Term {
             self.active_us += passed;
         }
+
         match effect {
             SessionEffect::None | SessionEffect::Term => true,
             SessionEffect::Opens => {

@@ -149,6 +149,7 @@ impl Network {
                 (lost.map(|(_, open)| open).collect(), None)
             }
         };
+
         let follower = ended.first()?.follower;
         for request in ended {
             if request.kind == EntryKind::Command {
@@ -170,6 +171,7 @@ impl Links {
         let life = self.ports.get(&from.node).map_or(0, |port| port.life);
         let follower = (from.node, life);
         let connection = self.connect(follower, to);
+
         let all = &mut self.forwarding;
         let mut requests = Vec::new();
         for forward in forwards {
@@ -192,6 +194,7 @@ impl Links {
             };
             requests.push((request, forward.payload));
         }
+
         let Some(number) = connection else { return };
         let connection = &self.forwarding.connections[&number];
         let [_, leader] = connection.ends;
@@ -230,6 +233,7 @@ impl Links {
         if let Some((number, _)) = known {
             return Some(*number);
         }
+
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
         let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800) };
@@ -238,6 +242,7 @@ impl Links {
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {
             return None;
         }
+
         let connection =
             Connection { ends: [follower, (to, peer.life)], class, extensions, arrives: [Some(self.now); 2] };
         let all = &mut self.forwarding;
@@ -258,12 +263,14 @@ impl Links {
         let is_slow = link.slow_until[class] > now;
         let factor = link.factor;
         let earliest = previous.max(link.clogged_until);
+
         let rates = &self.rates;
         let random = &mut self.forwarding.random;
         let mut at = now + 1 + random.within(&rates.latency);
         if is_slow || random.chance(rates.delay * factor) {
             at += random.within(&SLOW_DELAY);
         }
+
         let is_lost = is_cut || random.chance(rates.drop * factor) && random.chance(FATAL_DROPS);
         if is_lost {
             self.forwarding.end_soon(now, number);
@@ -285,6 +292,7 @@ fn carry_requests(
         burst.add(request, payload);
     }
     burst.finish();
+
     let mut assembler = ForwardAssembler::new(LinkClass::Forward, false, limits).with(extensions);
     for chunk in burst.chunks {
         assembler.feed(chunk);
@@ -297,6 +305,7 @@ fn carry_requests(
             ForwardFrame::Reply(..) => return Err(Malformed::Order),
         });
     }
+
     if frames.iter().flatten().ne(requests) {
         return Err(Malformed::Field("other requests arrived than were sent"));
     }

@@ -80,12 +80,14 @@ impl World {
             let used = &self.used;
             let counts = [used.proposals, used.step_downs, used.resends, used.timeouts];
             counts.iter().for_each(|count| print.put(u64::from(*count)));
+
             for (term, leader) in &self.history.leaders {
                 print.all(&[*term, name[leader.node as usize]]);
             }
             for (hash, term) in &self.history.committed {
                 print.all(&[*hash, *term]);
             }
+
             let each = (0..NODES).map(|at| {
                 let mut print = Print::new(2);
                 let counts = [used.crashes[at], used.reconnects[at]].map(u64::from);
@@ -134,6 +136,7 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
     // Writes under way are 1, 2, ...; older ones are 0.
     let oldest = core.next_write - core.writes.len() as WriteId;
     let rank = |id: Option<WriteId>| id.map_or(0, |id| (id + 1).saturating_sub(oldest));
+
     let mut print = Print::new(3);
     print.all(&[name[node.id.node as usize], core.role() as u64, node.unsettled.into()]);
     print.all(&[core.commit(), core.durable(), core.verified, rank(core.term_write)]);
@@ -144,6 +147,7 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
         hard(&mut print, write.hard.unwrap_or_default(), name);
         items(&mut print, &write.items);
     }
+
     let mut sum = 0_u128;
     for one in &node.disk.deferred {
         let mut waits = Print::new(7);
@@ -152,6 +156,7 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
         waits.all(&[(message >> 64) as u64, message as u64]);
         sum = sum.wrapping_add(waits.end());
     }
+
     let campaign = &core.campaign;
     let asks = matches!(core.role(), RaftRole::Candidate | RaftRole::PreCandidate);
     if asks {
@@ -165,6 +170,7 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
             sum = sum.wrapping_add(grant.end());
         }
     }
+
     if core.is_leader() {
         for (other, peer) in &core.peers {
             let mut view = Print::new(5);
@@ -173,6 +179,7 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
             sum = sum.wrapping_add(view.end());
         }
     }
+
     print.end().wrapping_add(sum)
 }
 

@@ -57,9 +57,11 @@ impl World {
         let me = at + 1;
         let checked = LastStep::of(&before.core, &before.disk.live).advance(core, &node.disk);
         checked.unwrap_or_else(|why| self.fail(why));
+
         let agree = (1..=live.last()).all(|i| core.term_at(i) == live.item(i).map(|item| item.term))
             && core.hard_state() == live.hard;
         self.check(agree, || format!("node {me}: core and log differ"));
+
         for other in (0..NODES).filter(|other| *other != at) {
             let other = Rc::clone(&self.nodes[other]);
             self.check(matching(live, &other.disk.live), || {

@@ -108,6 +108,7 @@ pub(super) fn explore(bounds: Bounds, is_enough: impl Fn(&Report) -> bool) -> Re
         report.violation = Some(broken.clone());
         return report;
     }
+
     let mut seen = HashSet::from([first.fingerprint()]);
     let mut origins: Vec<Origin> = vec![(0, Step::Durable(0))];
     let mut queue = VecDeque::from([(0_u32, 0_u32, first)]);
@@ -122,6 +123,7 @@ pub(super) fn explore(bounds: Bounds, is_enough: impl Fn(&Report) -> bool) -> Re
                 report.violation = Some(story(bounds, &path, broken));
                 return report;
             }
+
             count(&mut report.notes, next.notes);
             let same = matches!(step, Step::Deliver(_)) && next.is_still(&world);
             if !same && seen.insert(next.fingerprint()) {
@@ -132,6 +134,7 @@ pub(super) fn explore(bounds: Bounds, is_enough: impl Fn(&Report) -> bool) -> Re
                 report.depth = depth + 1;
             }
         }
+
         report.expanded += 1;
         report.terminal += usize::from(report.states == before && is_final(&world, &world.steps()));
         report.max_queue = report.max_queue.max(queue.len());

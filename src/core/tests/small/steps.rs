@@ -71,6 +71,7 @@ impl World {
                 steps.push(Step::TimeOut(me));
             }
         }
+
         let mut heard: [Term; NODES] = [core.term(); NODES];
         for other in (0..NODES).filter(|other| *other != at) {
             heard[other] = self.nodes[other].disk.durable.hard.term;
@@ -79,6 +80,7 @@ impl World {
                 steps.push(Step::Hear(me, other as u8));
             }
         }
+
         let pending = node.disk.pending();
         if pending > 0 {
             steps.push(Step::Durable(me));
@@ -189,6 +191,7 @@ impl World {
     fn resend(&mut self, at: usize) {
         self.used.resends += 1;
         self.node_mut(at).clock += T_MIN + 1;
+
         for other in (0..NODES).filter(|other| *other != at) {
             let reply = HeartbeatReply {
                 term: self.nodes[at].core.term(),
@@ -206,6 +209,7 @@ impl World {
             let message = Message::HeartbeatReply(reply);
             self.tell(at, replica(other).node, message);
         }
+
         self.feed(at, Input::Tick, None);
         self.end_burst(at);
     }
@@ -216,12 +220,14 @@ impl World {
         let asks = matches!(message, Message::Vote(_) | Message::PreVote(_));
         let inert = !self.matters(&letter);
         let before = self.prints[at];
+
         if asks && self.nodes[at].core.role() != RaftRole::Leader {
             // No voter is bound to a leader any more; a refusal for that is like a loss.
             self.node_mut(at).clock += LONG;
         }
         self.receive(at, &letter.envelope);
         self.reprint(at);
+
         let changed = self.prints[at] != before;
         self.check(!inert || !changed, || format!("stale_messages: a stale message counts: {letter}"));
         // What changed nothing leaves nothing to settle.
@@ -234,6 +240,7 @@ impl World {
         let lost = kept < self.nodes[at].disk.pending();
         let before = self.nodes[at].disk.durable.hard;
         let old: Vec<u64> = (0..NODES).map(|other| self.old_epoch(at, other)).collect();
+
         self.used.crashes[at] += 1;
         let bounds = Rc::clone(&self.bounds);
         let node = self.node_mut(at);
@@ -241,12 +248,14 @@ impl World {
         node.unsettled = false;
         node.core = open(&bounds, node.id, &node.disk.live, node.clock);
         self.became_durable(at, before);
+
         for other in (0..NODES).filter(|other| *other != at) {
             self.link_up(at, other);
             self.link_down(other, at, old[other]);
             self.link_up(other, at);
             self.end_burst(other);
         }
+
         self.end_burst(at);
         if lost {
             self.note(Note::LostWrites);

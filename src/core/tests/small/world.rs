@@ -163,6 +163,7 @@ impl World {
                 unsettled: false,
             })
         };
+
         let mut world = Self {
             bounds: Rc::new(bounds),
             used: Used::default(),
@@ -173,6 +174,7 @@ impl World {
             broken: None,
             notes: 0,
         };
+
         for a in 0..NODES {
             for b in (0..NODES).filter(|b| *b != a) {
                 world.link_up(a, b);

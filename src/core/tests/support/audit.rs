@@ -36,6 +36,7 @@ fn check_reported(before: &RaftCore, core: &RaftCore, out: &[Output]) {
     let known = |core: &RaftCore| (core.hard, core.genesis, core.commit, core.is_leader());
     let (mut hard, mut genesis, mut commit, mut leads) = known(before);
     let mut members = before.configuration();
+
     for output in out {
         match output {
             Output::Persist(write) => {
@@ -49,6 +50,7 @@ fn check_reported(before: &RaftCore, core: &RaftCore, out: &[Output]) {
             _ => {}
         }
     }
+
     assert_eq!((hard, genesis, commit, leads), known(core));
     assert_eq!(members, core.configuration());
 }
@@ -84,6 +86,7 @@ fn check_peers(before: &RaftCore, core: &RaftCore, input: Option<&Input>, messag
             assert_eq!(before.peers[&who.node].progress, Progress::Replicate);
         }
     }
+
     if let Some(Input::PeerUp { peer, hello, .. }) = input {
         let answered = before.peers.get(&peer.node).and_then(|known| known.answered);
         if answered.is_some_and(|who| who != *peer) {
@@ -158,6 +161,7 @@ fn assert_untracked(peer: &Peer) {
         ..Peer::default()
     };
     untracked.latency.catches_up = peer.latency.catches_up;
+
     assert_eq!(format!("{peer:?}"), format!("{untracked:?}"));
     assert_eq!((peer.window.len(), peer.window.late()), (0, None));
 }

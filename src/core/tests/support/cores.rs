@@ -122,6 +122,7 @@ impl Cores {
             changes_refused: Vec::new(),
             transfers_failed: Vec::new(),
         });
+
         Self {
             now: 0,
             rng: Random::new(mix(seed, 1)),
@@ -192,6 +193,7 @@ impl Cores {
         if state.core.is_some() {
             return;
         }
+
         state.life += 1;
         state.frozen_until = 0;
         let list =
@@ -199,6 +201,7 @@ impl Cores {
         let settings = settings(mix(mix(seed, node), state.life));
         let recovered = state.disk.live.recovered();
         state.core = Some(RaftCore::new(state.id, settings, recovered, list, now));
+
         for other in others {
             self.connect_soon(node, other);
         }
@@ -336,6 +339,7 @@ impl Cores {
         if self.verbose {
             eprintln!("{:>9} {what:?}", self.now);
         }
+
         match what {
             What::Deliver(envelope) => self.deliver(envelope),
             What::Durable(node, life, id) => self.durable(node, life, id),
@@ -419,12 +423,14 @@ impl Cores {
         let (Some(first), Some(second)) = (&self.node(a).core, &self.node(b).core) else {
             return;
         };
+
         let (left, right) = (first.genesis(), second.genesis());
         let other_cluster = left != right && !left.is_none() && !right.is_none();
         let ends = [(a, hello(second)), (b, hello(first))];
         if other_cluster {
             return;
         }
+
         let Some(epoch) = self.net.connect(a, b, class) else {
             return;
         };

@@ -166,6 +166,7 @@ impl Harness for Cores {
         if stale || !self.net.carries(from, to, class) || self.chance(self.faults.drop) {
             return;
         }
+
         let copies = 1 + u64::from(self.chance(self.faults.duplicate));
         for _ in 0..copies {
             let (min, max) = self.faults.delay;
@@ -175,6 +176,7 @@ impl Harness for Cores {
             }
             self.schedule(self.now + delay, What::Deliver(envelope.clone()));
         }
+
         if self.faults.replay > 0 {
             self.replay(envelope);
         }

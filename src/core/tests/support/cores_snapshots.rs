@@ -21,6 +21,7 @@ impl Cores {
         if index <= core.log_start().index + 2 {
             return;
         }
+
         let id = |index| LogId::new(core.term_at(index).expect("in the log"), index);
         let (last, start) = (id(index), id(index - index % 3));
         let id = u128::from(index);
@@ -29,6 +30,7 @@ impl Cores {
         for image in [&mut disk.live, &mut disk.durable] {
             (image.start, image.stored) = (start, stored);
         }
+
         self.feed(node, Input::Snapshot(SnapshotInput::Stored(stored)), None);
         self.feed(node, Input::Snapshot(SnapshotInput::Compacted(start)), None);
         self.check_against_restart(node);

@@ -101,6 +101,7 @@ impl Image {
                 terms.push(LogId::new(item.term, index));
             }
         }
+
         let last =
             self.items.last().map_or(LogId::default(), |item| LogId::new(item.term, self.items.len() as LogIndex));
         let in_force = self.configurations.iter().rposition(|(index, _)| *index <= self.start.index);

@@ -74,6 +74,7 @@ fn persist(harness: &mut impl Harness, node: NodeId, persist: Persist, cause: Op
     let live = &harness.disk(node).live;
     let end = truncate_from.map_or(live.last(), |from| from - 1);
     let mut previous = live.hash_at(end).ok_or("a truncation beyond the log")?;
+
     let (first, new) = match persist.append {
         AppendSource::None => (0, Vec::new()),
         AppendSource::Noop { index } => (index, vec![(term, NOOP)]),
@@ -94,6 +95,7 @@ fn persist(harness: &mut impl Harness, node: NodeId, persist: Persist, cause: Op
             (from, items.map(|item| (item.term, item.payload)).collect())
         }
     };
+
     if !new.is_empty() && first != end + 1 {
         return Err(format!("{node} appends at {first}, its log ends at {end}"));
     }
@@ -102,6 +104,7 @@ fn persist(harness: &mut impl Harness, node: NodeId, persist: Persist, cause: Op
         previous = item.hash;
         write.items.push(item);
     }
+
     harness.write(node, persist.id, write);
     Ok(())
 }

@@ -38,6 +38,7 @@ impl History {
             })?,
             Err(at) => self.leaders.insert(at, (term, me)),
         }
+
         let voted = |image: &Image| image.hard.term == term && image.hard.voted_for == me;
         require(voted(&disk.durable), || {
             format!("single_vote: {node} leads term {term} and its own vote is not durable")
@@ -47,6 +48,7 @@ impl History {
         require(quorum_has(&may_have_voted), || {
             format!("single_vote: {node} leads term {term} without a durable quorum of votes")
         })?;
+
         for (&(hash, commit_term), index) in self.committed.iter().zip(1..) {
             require(disk.live.hash_at(index) == Some(hash) || commit_term > term, || {
                 format!("leader_completeness: {node} leads term {term} without committed entry {index}")
@@ -65,6 +67,7 @@ impl History {
     ) -> Checked {
         let (node, term) = (core.me().node, core.term());
         require(to <= log.last(), || format!("index_order: {node} commits {to} beyond its log"))?;
+
         if core.is_leader() {
             require(log.item(to).is_some_and(|item| item.term == term), || {
                 format!("commit_rule: {node} commits {to}, of an old term, by counting")
@@ -74,6 +77,7 @@ impl History {
                 format!("commit_rule: {node} commits {to} and no quorum holds it durably")
             })?;
         }
+
         for (item, index) in log.items.iter().zip(1..=to) {
             match self.committed.get(index as usize - 1) {
                 Some(&(hash, _)) => {
@@ -125,6 +129,7 @@ impl LastStep {
         require(now.term >= self.term, || format!("monotonic_state: {node} went back to term {}", now.term))?;
         require(core.last().index == log.last(), || format!("{node}: core and log differ"))?;
         require(now.commit <= log.last(), || format!("index_order: {node} has committed beyond its log"))?;
+
         let durable = disk.durable.hash_at(core.durable());
         require(durable.is_some() && durable == log.hash_at(core.durable()), || {
             format!("{node} wrongly believes entry {} durable", core.durable())
@@ -135,6 +140,7 @@ impl LastStep {
         {
             require(log.hash_at(last) == hash, || format!("leader_append_only: leader {node} changed its log"))?;
         }
+
         *self = Self { led: now.led.or(self.led), ..now };
         Ok(())
     }

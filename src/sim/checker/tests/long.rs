@@ -26,6 +26,7 @@ fn good(seed: u64) -> Long {
     let mut registers = HashMap::new();
     let mut open: Vec<(u64, Observation, usize, Option<Answer>)> = Vec::new();
     let mut id = 0;
+
     while id < LENGTH || !open.is_empty() {
         let nth = random.below(9) as usize;
         match open.get_mut(nth) {
@@ -52,6 +53,7 @@ fn good(seed: u64) -> Long {
                 open.swap_remove(nth);
             }
         }
+
         if random.chance(10) && open.first().is_some_and(|one| one.3.is_none()) {
             open.remove(0);
         }
@@ -147,6 +149,7 @@ fn stale_values_are_found_wherever_they_are_told() {
         let Outcome::Answered(Answer::Value(told), at) = one.outcome else {
             continue;
         };
+
         let before = |end: usize| {
             let writes = long.operations().filter(move |(_, write)| {
                 let is_write = matches!(write.action, Action::Write(_) | Action::Swap(_));
@@ -160,6 +163,7 @@ fn stale_values_are_found_wherever_they_are_told() {
         let Some(first) = before(second.invoked).filter(|first| first.id != told) else {
             continue;
         };
+
         if nth % by_tier(45, 9) == 0 {
             let stale = Answer::Value(first.id);
             let mutant = long.with(nth, Outcome::Answered(stale, at));
@@ -167,6 +171,7 @@ fn stale_values_are_found_wherever_they_are_told() {
             mutants += 1;
         }
     }
+
     assert!(mutants > by_tier(3, 30), "{mutants}");
 }
 
@@ -198,6 +203,7 @@ fn a_log_out_of_time_or_without_an_answered_command_is_found() {
         lost.positions.remove(&one.id);
         let why = lost.replayed().expect_err("an answered command is missing");
         assert!(why.contains("not in the log"), "{why}");
+
         let later = answered.iter().find(|later| Some(later.invoked) > one.answered_at());
         let Some(later) = later else { continue };
         let mut exchanged = good(103);
@@ -206,6 +212,7 @@ fn a_log_out_of_time_or_without_an_answered_command_is_found() {
         exchanged.positions.insert(later.id, first);
         let why = exchanged.replayed().expect_err("out of time");
         assert!(why.contains("before it in the log"), "{why}");
+
         let mut doubled = good(103);
         doubled.positions.insert(later.id, first.max(second));
         doubled.positions.insert(one.id, first.max(second));

@@ -62,6 +62,7 @@ fn history(all: &[Call]) -> History {
         }
     }
     events.sort_unstable();
+
     let mut history = History::default();
     let mut numbers = vec![None; all.len()];
     for (_, id, is_end) in events {

@@ -78,8 +78,10 @@ fn drawn(random: &mut Random) -> Vec<Call> {
         let other = random.below(times.len() as u64) as usize;
         times.swap(nth, other);
     }
+
     let mut all: Vec<(u64, Call)> = times.chunks(3).map(|times| one(times, random)).collect();
     all.sort_by_key(|(effect, _)| *effect);
+
     let mut value = 0;
     for (_, made) in &mut all {
         let unseen = !matches!(made.end, End::Answered(..)) && random.chance(500);
@@ -97,6 +99,7 @@ fn drawn(random: &mut Random) -> Vec<Call> {
         }
         value = next;
     }
+
     all.into_iter().map(|(_, made)| made).collect()
 }
 
@@ -133,6 +136,7 @@ fn the_search_agrees_with_trying_every_order() {
         let history = history(&all);
         let explanation = explanation(&all);
         let verdict = searched(&history);
+
         match &explanation {
             Some(order) => {
                 assert_eq!(verdict, Verdict::Linearizable, "{nth}: {all:?}");
@@ -147,6 +151,7 @@ fn the_search_agrees_with_trying_every_order() {
         }
         verdicts[usize::from(explanation.is_none())] += 1;
     }
+
     assert!(verdicts.iter().all(|count| *count > by_tier(600, 3_000)), "{verdicts:?}");
 }
 
@@ -158,6 +163,7 @@ fn is_smallest(all: &[Call], stuck: &Counterexample) {
     let End::Answered(_, end) = all[last].end else {
         panic!("{last} was not answered in {all:?}");
     };
+
     let until = |end: u64| -> Vec<Call> {
         let begun = all.iter().filter(|one| one.from < end);
         let cut = begun.map(|one| match one.end {
@@ -166,6 +172,7 @@ fn is_smallest(all: &[Call], stuck: &Counterexample) {
         });
         cut.collect()
     };
+
     assert_eq!(explanation(&until(end + 1)), None, "{all:?}");
     assert!(explanation(&until(end)).is_some(), "{all:?}");
 }
@@ -188,11 +195,13 @@ fn a_replay_agrees_with_the_reference() {
             End::Unknown => random.chance(500),
             End::Refused => random.chance(50),
         });
+
         let refused = |id: &usize| matches!(all[*id].end, End::Refused);
         let right = in_time(&all, &order) && replays(&all, &order) && !order.iter().any(refused);
         let checked = replay(&history(&all), &[], &order);
         assert_eq!(checked.is_ok(), right, "{nth}: {checked:?} {order:?} {all:?}");
         verdicts[usize::from(right)] += 1;
     }
+
     assert!(verdicts.iter().all(|count| *count > by_tier(600, 3_000)), "{verdicts:?}");
 }

@@ -51,6 +51,7 @@ fn histories_of_runs_cover_every_kind_of_operation() {
         let mut world = World::new(RegisterWorkload, Plan::draw(&options(seed, 2_000_000)));
         world.run(2_000_000, |_| false).expect("no violation");
         let (history, reads) = world.clients.seen();
+
         let mut last_answer = 0;
         let mut writes = BTreeMap::new();
         for one in &history.operations {
@@ -72,14 +73,17 @@ fn histories_of_runs_cover_every_kind_of_operation() {
                 seen("tried again");
             }
         }
+
         reads.all().iter().for_each(|_| seen("local read"));
         let nodes: std::collections::BTreeSet<_> = reads.all().iter().map(|one| one.node).collect();
         nodes.iter().skip(1).for_each(|_| seen("local read at another node"));
+
         for operations in history.by_key().values() {
             assert_eq!(search(operations, STEPS), Verdict::Linearizable);
         }
         assert_eq!(world.clients.check_history(&world.invariants), Ok(()));
     }
+
     for kind in [
         "set",
         "not set",
@@ -136,11 +140,13 @@ impl StateMachine for Broken {
         if context.index.is_multiple_of(20) {
             self.copy = self.registers.clone();
         }
+
         let is_write = matches!(command.action, Action::Write(_));
         let is_struck = is_write && command.id % 30 < 5;
         if is_struck && self.flaw == Flaw::LostWrite {
             return Answer::Done;
         }
+
         let again = self.pending.take_if(|pending| pending.key == command.key);
         let answer = self.registers.apply(context, command);
         if let Some(again) = again {
@@ -149,6 +155,7 @@ impl StateMachine for Broken {
         if is_struck && self.flaw == Flaw::WrittenTwice {
             self.pending = Some(command);
         }
+
         let stale = match command.action {
             Action::Read => self.flaw == Flaw::StaleReads,
             Action::CompareAndSet { .. } => self.flaw == Flaw::StaleCompare,
@@ -330,6 +337,7 @@ fn a_follower_is_held_to_each_certainty() {
         if is_committed {
             rig.commit(1, &proposal);
         }
+
         proposal.answer(answer);
         match (rig.poll(), complaint) {
             (Err(why), Some(complaint)) => assert!(why.contains(complaint), "{why}"),
