@@ -92,8 +92,7 @@ impl InProcessHub {
     pub(crate) fn blank_nodes(&self, node: NodeId) -> Vec<(ReplicaId, LocalFacts)> {
         let hub = self.hub();
         let connected = |port: &&Port| port.facts.blank && port.up.contains_key(&node);
-        let blank = hub.ports.values().filter(connected);
-        blank.map(|port| (port.replica, port.facts.clone())).collect()
+        hub.ports.values().filter(connected).map(|port| (port.replica, port.facts.clone())).collect()
     }
 }
 

@@ -273,10 +273,7 @@ impl Dialer {
         };
         let hint = self.hint(attempt).filter(|_| !self.must_prove(attempt));
         match (first, hint) {
-            (Err(reason), Some(hint)) => {
-                let dialled = self.dial_address(hint, attempt).await;
-                dialled.inspect(at_source).or(Err(reason))
-            }
+            (Err(reason), Some(hint)) => self.dial_address(hint, attempt).await.inspect(at_source).or(Err(reason)),
             (first, _) => first,
         }
     }
@@ -419,8 +416,7 @@ impl Dialer {
         {
             return Ok(dialled);
         }
-        let found = look_up.until(end).await;
-        let found = found.unwrap_or_else(|| Err(name.unanswered()));
+        let found = look_up.until(end).await.unwrap_or_else(|| Err(name.unanswered()));
         let all = [found.clone().unwrap_or_default(), name.known()].concat();
         if let Some(dialled) = self.dial_any(all, &mut failed, attempt).await {
             return Ok(dialled);

@@ -144,8 +144,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn live() -> Result<&'static Mutex<Live>, String> {
     static LIVE: OnceLock<Result<Mutex<Live>, String>> = OnceLock::new();
-    let live = LIVE.get_or_init(|| Live::start().map(Mutex::new));
-    live.as_ref().map_err(Clone::clone)
+    LIVE.get_or_init(|| Live::start().map(Mutex::new)).as_ref().map_err(Clone::clone)
 }
 
 fn text(error: impl std::error::Error) -> String {
@@ -204,8 +203,7 @@ impl Live {
         let at = |node, address: SocketAddr| PeerAddress { node, incarnation: None, address: address.to_string() };
         let one = at(1, node.local_addr());
         peer.set_peers(&[one.clone(), at(3, own)]);
-        let timeout = stranger.set_read_timeout(Some(TIMEOUT));
-        timeout.map_err(text)?;
+        stranger.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
         let mut first = vec![0; 2048];
         let len = stranger.recv(&mut first).map_err(text)?;
         first.truncate(len);
@@ -280,8 +278,7 @@ pub fn datagrams(bytes: &[u8]) -> Result<(), String> {
         if what & 8 != 0 {
             datagram.resize(1200.max(datagram.len()), 0);
         }
-        let sent = live.stranger.send_to(&datagram, live.node.local_addr());
-        sent.map_err(|error| error.to_string())?;
+        live.stranger.send_to(&datagram, live.node.local_addr()).map_err(|error| error.to_string())?;
     }
     live.check()
 }

@@ -111,8 +111,7 @@ impl RawEnd {
     /// # Errors
     /// If its certificate is refused, or the endpoint has closed.
     pub async fn accept(&self, class: LinkClass) -> io::Result<Connection> {
-        let incoming = self.endpoint.accept().await;
-        let incoming = incoming.ok_or(io::ErrorKind::NotConnected)?;
+        let incoming = self.endpoint.accept().await.ok_or(io::ErrorKind::NotConnected)?;
         let connection = incoming.await?;
         widen(&connection, class);
         Ok(connection)

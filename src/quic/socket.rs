@@ -72,8 +72,7 @@ impl BatchSocket {
     /// That of the calling thread.
     fn joiner(&self) -> Option<&Joiner> {
         let current = Handle::try_current().ok()?.id();
-        let own = self.joiners.iter().find(|(id, _)| *id == current);
-        own.map(|(_, joiner)| &**joiner)
+        self.joiners.iter().find(|(id, _)| *id == current).map(|(_, joiner)| &**joiner)
     }
 }
 

@@ -142,8 +142,7 @@ impl Shared {
         declare("connections that have ended", |shared| {
             let accepted: Vec<_> = lock(&shared.accepted).values().cloned().collect();
             let links = lock(&shared.links);
-            let all = links.iter().chain(&accepted);
-            all.filter(|link| !link.is_open()).count()
+            links.iter().chain(&accepted).filter(|link| !link.is_open()).count()
         });
         declare("connections that nothing uses", Self::unserved);
         declare("appends that the core has not read", |shared| {
@@ -196,8 +195,7 @@ impl Shared {
     /// The peer with this id, created on first use.
     pub(super) fn peer(&self, node: NodeId) -> Arc<Peer> {
         let mut peers = lock(&self.peers);
-        let peer = peers.entry(node);
-        Arc::clone(peer.or_insert_with(|| Arc::new(Peer::new(node))))
+        Arc::clone(peers.entry(node).or_insert_with(|| Arc::new(Peer::new(node))))
     }
 
     pub(super) fn known_peer(&self, node: NodeId) -> Option<Arc<Peer>> {
@@ -229,8 +227,7 @@ impl Shared {
             return PeerTransport::default();
         };
         let links = self.open_links();
-        let of_peer = links.iter().filter(|link| link.peer.node == node);
-        let mut links: Vec<_> = of_peer.map(|link| link.stats()).collect();
+        let mut links: Vec<_> = links.iter().filter(|link| link.peer.node == node).map(|link| link.stats()).collect();
         links.sort_by_key(|link| (link.class, !link.dialled));
         PeerTransport { dialled: peer.counters.dialled(), links, frames: peer.counters.frames() }
     }

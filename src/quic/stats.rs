@@ -105,8 +105,7 @@ impl PeerTransport {
 
     /// How often the control connection was re-established.
     pub fn reconnects(&self) -> u64 {
-        let mut classes = self.dialled.iter();
-        let control = classes.find(|of| of.class == LinkClass::Control);
+        let control = self.dialled.iter().find(|of| of.class == LinkClass::Control);
         control.map_or(0, |of| of.connects.saturating_sub(1))
     }
 }
@@ -177,8 +176,7 @@ impl PeerCounters {
     /// The number of connections that are being dialled.
     pub(super) fn handshakes(&self) -> usize {
         let under_way = [LinkState::Dialling, LinkState::Hello];
-        let classes = self.classes.iter();
-        classes.filter(|of| under_way.contains(&lock(of).state)).count()
+        self.classes.iter().filter(|of| under_way.contains(&lock(of).state)).count()
     }
 }
 

@@ -173,8 +173,7 @@ fn idle_connections_survive_different_idle_timeouts() {
             let left = end.saturating_duration_since(Instant::now());
             one.events.recv_timeout(left).ok()
         });
-        let downs = events.filter(|it| matches!(it, NetworkEvent::Down { .. }));
-        downs.count() == 0 && were_up
+        events.filter(|it| matches!(it, NetworkEvent::Down { .. })).count() == 0 && were_up
     });
     assert!(survived);
 }
@@ -294,8 +293,7 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
     one.transport.set_other_addresses(&[two.peer()]);
     one.up(vec![2, 3]);
     let moved = |one: &Node| -> Vec<_> {
-        let peers = one.transport.moved_peers().into_iter();
-        peers.map(|(who, facts)| (who.node, facts.peer_address)).collect()
+        one.transport.moved_peers().into_iter().map(|(who, facts)| (who.node, facts.peer_address)).collect()
     };
     let found = |node: &Node| (node.id, node.transport.local_addr().to_string());
     let found = [found(&two), found(&three)];
@@ -390,14 +388,12 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
         let old = dialer.dial(&node);
         let _streams = dialer.runtime.block_on(async {
             let (mut send, mut recv) = old.open_bi().await.expect("a stream");
-            let sent = send_hello(&mut send, &hello(&certs, 2, 1, old_epoch)).await;
-            sent.expect("sent");
+            send_hello(&mut send, &hello(&certs, 2, 1, old_epoch)).await.expect("sent");
             read_hello(&mut recv).await.expect("an answer");
             (send, recv)
         });
         let new = dialer.dial(&node);
-        let opened = dialer.runtime.block_on(old.open_bi());
-        let (mut late, _reads) = opened.expect("a stream");
+        let (mut late, _reads) = dialer.runtime.block_on(old.open_bi()).expect("a stream");
         // Both arrive while the transport's thread stands still.
         let (held, holds) = channel();
         let (go_on, waits) = channel::<()>();
@@ -408,8 +404,7 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
         holds.recv().expect("it stands still");
         let (mut recv, _send) = dialer.runtime.block_on(async {
             let (mut send, recv) = new.open_bi().await.expect("a stream");
-            let sent = send_hello(&mut send, &hello(&certs, 2, 1, new_epoch)).await;
-            sent.expect("sent");
+            send_hello(&mut send, &hello(&certs, 2, 1, new_epoch)).await.expect("sent");
             tokio::time::sleep(Duration::from_millis(20)).await;
             let _ = late.write_chunk(Bytes::from_static(b"late")).await;
             tokio::time::sleep(Duration::from_millis(20)).await;

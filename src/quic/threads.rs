@@ -52,8 +52,7 @@ impl Threads {
         for nth in 1..count {
             // The first thread polls the socket and wakes these tasks. By default, a task that another thread wakes
             // waits for 31 busy ones, so a heartbeat would wait behind appends.
-            let mut builder = Builder::new_current_thread();
-            let runtime = builder.enable_time().global_queue_interval(2).build()?;
+            let runtime = Builder::new_current_thread().enable_time().global_queue_interval(2).build()?;
             this.add(runtime, format!("raft-net{nth}-{node}"), span)?;
         }
         Ok(this)
@@ -93,8 +92,7 @@ impl Threads {
     /// comes last.
     pub(super) fn assign(&mut self, node: NodeId, peers: &[PeerAddress]) -> Handle {
         let load = |nth: &usize| {
-            let senders = peers.iter().map(|peer| self.senders.get(&peer.node));
-            senders.filter(|sender| *sender == Some(nth)).count()
+            peers.iter().map(|peer| self.senders.get(&peer.node)).filter(|sender| *sender == Some(nth)).count()
         };
         let nth = (1..self.threads.len()).rev().min_by_key(load).unwrap_or(0);
         self.senders.insert(node, nth);

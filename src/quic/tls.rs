@@ -41,8 +41,7 @@ pub(crate) fn since_epoch() -> Duration {
     if let Some(wrong) = WRONG_CLOCK.get() {
         return wrong;
     }
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.unwrap_or_default()
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -148,8 +147,8 @@ pub(super) fn server_config(
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    let config = QuicServerConfig::try_from(config);
-    Ok(Arc::new(config.map_err(|_| CredentialsError::Suite)?))
+    let config = QuicServerConfig::try_from(config).map_err(|_| CredentialsError::Suite)?;
+    Ok(Arc::new(config))
 }
 
 pub(super) fn client_config(
@@ -165,8 +164,8 @@ pub(super) fn client_config(
     config.resumption = Resumption::disabled();
     // The name holds the cluster and node, which need not travel unencrypted.
     config.enable_sni = false;
-    let config = QuicClientConfig::try_from(config);
-    Ok(Arc::new(config.map_err(|_| CredentialsError::Suite)?))
+    let config = QuicClientConfig::try_from(config).map_err(|_| CredentialsError::Suite)?;
+    Ok(Arc::new(config))
 }
 
 /// Why an established connection is no longer trusted.

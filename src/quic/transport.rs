@@ -276,8 +276,7 @@ impl RaftNetwork for RaftTransport {
     }
 
     fn moved_peers(&self) -> Vec<(ReplicaId, LocalFacts)> {
-        let observer = self.observer();
-        observer.hellos(|link| link.moved.load(Ordering::Relaxed))
+        self.observer().hellos(|link| link.moved.load(Ordering::Relaxed))
     }
 
     fn set_peers(&mut self, peers: &[PeerAddress]) {
@@ -405,8 +404,7 @@ impl TransportObserver {
     /// When each certificate in force expires: `peer`, `peer-ca` and so on, in Unix time.
     pub fn certificate_ends(&self) -> Vec<(String, u64)> {
         let credentials = lock(&self.0.current).credentials.clone();
-        let ends = credentials.ends().iter();
-        ends.map(|end| (end.name.clone(), end.at.as_secs())).collect()
+        credentials.ends().iter().map(|end| (end.name.clone(), end.at.as_secs())).collect()
     }
 
     /// The name of peers, if a company's CAs are trusted.
@@ -484,8 +482,7 @@ impl TransportObserver {
         // The driver asks this. `is_open` comes last, since it waits while another thread encrypts for that connection.
         let links = lock(&self.0.links).clone();
         let wanted = links.iter().filter(|link| wanted(link) && link.is_open());
-        let told = wanted.map(|link| (link.replica, link.facts.clone()));
-        let nodes: BTreeMap<_, _> = told.collect();
+        let nodes: BTreeMap<_, _> = wanted.map(|link| (link.replica, link.facts.clone())).collect();
         nodes.into_iter().collect()
     }
 

@@ -33,8 +33,7 @@ pub(crate) fn carry(message: &Message, body: &[Bytes], limits: FrameLimits) -> R
     let mut assembler = Assembler::new(message.class(), message.is_reply(), limits);
     assembler.feed(head.freeze());
     body.iter().for_each(|chunk| assembler.feed(chunk.clone()));
-    let received = assembler.next_frame()?;
-    received.ok_or(Malformed::Field("the frame is incomplete"))
+    assembler.next_frame()?.ok_or(Malformed::Field("the frame is incomplete"))
 }
 
 /// Collects chunks until a frame is complete. Holds at most one frame and the rest of the same read.

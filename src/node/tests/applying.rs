@@ -83,8 +83,7 @@ fn on_disk(digests: bool) -> OnDisk<Length> {
 fn entries() -> Vec<Bytes> {
     let command = |seq: Option<u64>, text: &str| {
         let at = seq.map(|seq| InSession { session: 1, seq, floor: 1 });
-        let payload = encode::<Journal>(at, &text.to_owned());
-        (EntryKind::Command, payload.expect("a command"))
+        (EntryKind::Command, encode::<Journal>(at, &text.to_owned()).expect("a command"))
     };
     let all = [
         (EntryKind::System, SystemEntry::OpenSession.encode()),
@@ -98,9 +97,7 @@ fn entries() -> Vec<Bytes> {
         command(Some(3), "dddd"),
         command(None, "half"),
     ];
-    let numbered = all.into_iter().zip(1..);
-    let frames = numbered.map(|((kind, payload), n)| frame(LogId::new(1, n), kind, n * n, &payload));
-    frames.collect()
+    all.into_iter().zip(1..).map(|((kind, payload), n)| frame(LogId::new(1, n), kind, n * n, &payload)).collect()
 }
 
 /// Applies entries 1 to 8, `batch` at a time, with a snapshot after entry `frozen`; then 9 and 10 if it `panics`.

@@ -32,8 +32,7 @@ fn me(drivers: &Drivers, node: NodeId) -> ReplicaId {
 }
 
 fn learns(drivers: &Drivers, at: NodeId, who: ReplicaId) -> bool {
-    let mut learners = committed(drivers, at).learners.into_iter();
-    learners.any(|one| one.replica == who)
+    committed(drivers, at).learners.into_iter().any(|one| one.replica == who)
 }
 
 /// What was told so far of nodes that are added, or are not.

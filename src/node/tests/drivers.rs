@@ -295,8 +295,7 @@ impl<S: StateMachine> Node<S> {
                 if let SnapshotEvent::Exported(export) = &event {
                     self.exports.push(Arc::downgrade(export));
                 }
-                let inbox = &self.context.inbox;
-                inbox.enqueue(|queues| queues.snapshots.push(event));
+                self.context.inbox.enqueue(|queues| queues.snapshots.push(event));
             }
         }
     }
@@ -495,8 +494,7 @@ impl<S: StateMachine> Drivers<S> {
         let folder = SnapshotFolder::new(log.files());
         let sink = Box::new(move |job| drop(jobs.send(job)));
         let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
-        let node = OneThread::start(log, (self.machine)(), inbox, setup, snapshots, plug_in);
-        let node = node.expect("a state");
+        let node = OneThread::start(log, (self.machine)(), inbox, setup, snapshots, plug_in).expect("a state");
         self.nodes[id as usize - 1] = Some(Node {
             observer: DriverObserver::new(&node.driver),
             node,
@@ -569,8 +567,7 @@ impl<S: StateMachine> Drivers<S> {
 
     /// Cuts all but the leader of three off, or lets them back.
     pub(super) fn isolate_others(&mut self, leader: NodeId, isolated: bool) {
-        let others = (1..=3).filter(|node| *node != leader);
-        others.for_each(|node| self.hub.isolate(node, isolated));
+        (1..=3).filter(|node| *node != leader).for_each(|node| self.hub.isolate(node, isolated));
     }
 
     pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal) {
@@ -580,8 +577,7 @@ impl<S: StateMachine> Drivers<S> {
     /// Asks a leader to transfer leadership.
     pub(super) fn transfer(&self, leader: NodeId, to: Option<NodeId>) {
         let (reply, _) = oneshot::channel();
-        let inbox = &self.node(leader).context.inbox;
-        inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to, reply }));
+        self.node(leader).context.inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to, reply }));
     }
 
     /// Runs until `done`, at most `limit` of virtual time. Whether it was done.
@@ -596,8 +592,7 @@ impl<S: StateMachine> Drivers<S> {
                 rounds += 1;
                 assert!(rounds < 10_000, "this never comes to rest");
             }
-            let nodes = self.nodes.iter().flatten();
-            let next = nodes.map(|node| node.next_at(self.now)).min();
+            let next = self.nodes.iter().flatten().map(|node| node.next_at(self.now)).min();
             self.now = next.unwrap_or(end).clamp(self.now + 1, end);
         }
         done(self)

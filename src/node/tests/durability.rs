@@ -94,14 +94,12 @@ fn a_late_answer_to_a_read_counts() {
     drivers.node(node).sent.lock().expect("sent").clear();
     let hears = |drivers: &mut Drivers, message| {
         let event = arrival(from, message, EntryBatch::default());
-        let inbox = &drivers.node(node).context.inbox;
-        inbox.enqueue(|queues| queues.network.push(event));
+        drivers.node(node).context.inbox.enqueue(|queues| queues.network.push(event));
         drivers.run(25_000, |_| false);
     };
     let (reply, mut answer) = oneshot::channel();
     let deadline = drivers.now + 5 * SECOND;
-    let inbox = &drivers.node(node).context.inbox;
-    inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+    drivers.node(node).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
     for seq in 0..16 {
         let heartbeat =
             Heartbeat { term, epoch: 1, seq, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
@@ -138,8 +136,7 @@ fn waiting_reads_are_limited() {
         }
         drivers.run(1_000, |_| false);
     }
-    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok());
-    let refused: Vec<_> = refused.collect();
+    let refused: Vec<_> = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()).collect();
     assert_eq!(refused.len(), AT_ONCE);
     let full = |answer: &_| matches!(answer, Err(ReadError::Overloaded { .. }));
     assert!(refused.iter().all(full));
@@ -153,8 +150,7 @@ fn promises_of_an_older_term_are_void() {
     let term = drivers.node(leader).context.published().term + 1;
     let heartbeat = Heartbeat { term, epoch: 1, seq: 0, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
     let event = arrival(drivers.node(other).context.me, Message::Heartbeat(heartbeat), EntryBatch::default());
-    let inbox = &drivers.node(node).context.inbox;
-    inbox.enqueue(|queues| queues.network.push(event));
+    drivers.node(node).context.inbox.enqueue(|queues| queues.network.push(event));
     let follows = |drivers: &Drivers| drivers.node(node).context.published().term == term;
     assert!(drivers.run(1_000, follows));
     drivers.node(node).sent.lock().expect("sent").clear();
@@ -271,8 +267,7 @@ fn uncommitted_bytes_are_limited() {
         answers.push(drivers.propose(leader, &large));
         drivers.run(5_000, |_| false);
     }
-    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok());
-    let refused = refused.inspect(|outcome| {
+    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()).inspect(|outcome| {
         assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
     });
     let refused = refused.count();

@@ -89,8 +89,7 @@ impl Transfer {
     /// For each export that the first leader has made, whether it still holds it after that time.
     fn exports_after(&mut self, seconds: u64) -> Vec<bool> {
         self.drivers.run(seconds * SECOND, |_| false);
-        let exports = self.drivers.node(self.leader).exports.iter();
-        exports.map(|export| export.strong_count() > 0).collect()
+        self.drivers.node(self.leader).exports.iter().map(|export| export.strong_count() > 0).collect()
     }
 
     #[track_caller]
@@ -231,8 +230,7 @@ fn a_receiver_without_room_holds_neither_an_export_nor_the_log() {
     for pause in [10, 20, 40] {
         let why = "its disk is full".to_owned();
         let event = SnapshotEvent::NoRoom(NoRoom { why, free: None });
-        let inbox = &transfer.drivers.node(transfer.learner).context.inbox;
-        inbox.enqueue(|queues| queues.snapshots.push(event));
+        transfer.drivers.node(transfer.learner).context.inbox.enqueue(|queues| queues.snapshots.push(event));
         let given_up = transfer.exports_after(2);
         assert!(!given_up.contains(&true));
         transfer.commit(1, SMALL);
@@ -252,8 +250,7 @@ fn an_export_that_keeps_failing_is_tried_ever_more_rarely() {
     let mut transfer = Transfer::begin(1, 0);
     for pause in [10, 20, 40] {
         let event = SnapshotEvent::StreamFailed("told to".into());
-        let inbox = &transfer.drivers.node(transfer.leader).context.inbox;
-        inbox.enqueue(|queues| queues.snapshots.push(event));
+        transfer.drivers.node(transfer.leader).context.inbox.enqueue(|queues| queues.snapshots.push(event));
         assert!(!transfer.exports_after(pause - 1).contains(&true));
         transfer.assert_progress(transfer.leader, "node 2 waits for an export");
         assert_eq!(transfer.exports_after(2).last(), Some(&true));
@@ -272,8 +269,7 @@ fn an_export_that_fails_at_once_keeps_its_short_pause() {
     };
     for _ in 0..3 {
         let event = SnapshotEvent::StreamFailed("told to".into());
-        let inbox = &transfer.drivers.node(leader).context.inbox;
-        inbox.enqueue(|queues| queues.snapshots.push(event));
+        transfer.drivers.node(leader).context.inbox.enqueue(|queues| queues.snapshots.push(event));
         transfer.drivers.run(9 * SECOND, |_| false);
         assert!(!exports(&transfer.drivers));
         assert!(transfer.drivers.run(2 * SECOND, exports));

@@ -114,8 +114,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     let read = |drivers: &mut Drivers| {
         let (reply, answer) = oneshot::channel();
         let deadline = drivers.now + 5 * SECOND;
-        let inbox = &drivers.node(next).context.inbox;
-        inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+        drivers.node(next).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         drivers.run(1_000, |_| false);
         answer
     };
@@ -128,8 +127,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     let target = drivers.node(next).context.me.incarnation;
     let urge = TimeoutNow { term, target, last };
     let event = arrival(drivers.node(leader).context.me, Message::TimeoutNow(urge), EntryBatch::default());
-    let inbox = &drivers.node(next).context.inbox;
-    inbox.enqueue(|queues| queues.network.push(event));
+    drivers.node(next).context.inbox.enqueue(|queues| queues.network.push(event));
     assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
     answers.push(read(&mut drivers));
     drivers.run(SECOND, |_| false);
@@ -150,8 +148,7 @@ fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
         }
         // The rest is committed, and handed to a state machine that gets to none of it.
         drivers.node_mut(leader).next_work = u64::MAX;
-        let rest = (applied..5).map(|nth| drivers.propose(leader, &format!("{nth}")));
-        let mut rest: Vec<Answer> = rest.collect();
+        let mut rest: Vec<Answer> = (applied..5).map(|nth| drivers.propose(leader, &format!("{nth}"))).collect();
         drivers.run(SECOND, |_| false);
         assert!(rest.iter_mut().all(|one| one.try_recv().is_err()));
         assert!(drivers.node(leader).context.commit_index() >= 7);
@@ -206,8 +203,7 @@ impl Alone {
     }
 
     fn outcomes(&mut self) -> Vec<Option<Outcome>> {
-        let answers = self.answers.iter_mut();
-        answers.map(|answer| answer.try_recv().ok()).collect()
+        self.answers.iter_mut().map(|answer| answer.try_recv().ok()).collect()
     }
 
     fn shows(&self) -> (LogIndex, Vec<String>) {
@@ -303,8 +299,7 @@ fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
     applier.run(replay(1, &["half"])).expect_err("it panics");
     let puts: [Put; 4] = [
         Box::new(|state| {
-            let part = state.machine.restore(&mut &b"part"[..]);
-            part.expect("it is text");
+            state.machine.restore(&mut &b"part"[..]).expect("it is text");
             Err(LoadError::LeftOver)
         }),
         Box::new(|_| panic!("told to")),
@@ -339,8 +334,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
         let alone = Alone::new();
         let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
         assert_eq!(applier.run(replay(1, &["a", "b"])), Ok(()));
-        let refused = applier.run(replay(first, commands));
-        let why = refused.expect_err("out of order").to_string();
+        let why = applier.run(replay(first, commands)).expect_err("out of order").to_string();
         assert_eq!(why, format!("entry {first} came after 2"));
         assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
     }
@@ -387,8 +381,7 @@ fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     let unknown = frame(LogId::new(1, 1), EntryKind::System, 1, &[1, 255]);
     let (runs, last) = (vec![unknown], 1);
-    let why = applier.run(ApplyJob::Entries { runs, last });
-    let why = why.expect_err("unknown").to_string();
+    let why = applier.run(ApplyJob::Entries { runs, last }).expect_err("unknown").to_string();
     assert!(why.contains("written by a newer release"), "{why}");
     assert_eq!(alone.context.stopped_at(), Some(1));
     assert_eq!(alone.shows().0, 0);
@@ -463,8 +456,7 @@ fn a_panic_while_making_a_view_is_reported() {
     alone.context.try_applied::<Journal>().expect_err("it panics");
     assert_eq!(applier.run(history(&["a", "blind", "c"])), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]), "what was seen before");
-    let read = alone.context.try_applied::<Journal>();
-    read.expect_err("not as if it were the newest");
+    alone.context.try_applied::<Journal>().expect_err("not as if it were the newest");
     let why = reported(&alone.context).expect("it is reported");
     let reason = "the state machine failed after entry 3: it panicked: told not to look";
     assert_eq!(why, reason);
@@ -604,8 +596,7 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
     for poison in ["panic", "half", "blind"] {
         let (mut drivers, leader) = led();
         let mut answers: Vec<Answer> = ["a", poison, "c"].map(|command| drivers.propose(leader, command)).into();
-        let each = answers.iter_mut();
-        let outcomes: Vec<_> = each.map(|answer| outcome(&mut drivers, SECOND, answer)).collect();
+        let outcomes: Vec<_> = answers.iter_mut().map(|answer| outcome(&mut drivers, SECOND, answer)).collect();
         assert!(outcomes.iter().all(Option::is_some), "{outcomes:?}");
         // What panics only when it is looked at.
         drivers.applied(leader);

@@ -44,8 +44,7 @@ impl Drivers {
     fn fill(&mut self, leader: NodeId) -> ProposeError {
         let errors = [60_000, 2_000, 10].map(|size| {
             let command = "x".repeat(size);
-            let error = (0..200).find_map(|_| self.command(leader, &command).err());
-            error.expect("the room ends")
+            (0..200).find_map(|_| self.command(leader, &command).err()).expect("the room ends")
         });
         let [.., last] = errors;
         last
@@ -254,10 +253,7 @@ fn a_node_that_returns_has_to_catch_up_like_one_that_starts() {
 fn nobody_has_to_catch_up_after_an_ordinary_election_and_all_do_after_an_outage() {
     let (mut drivers, leader) = led();
     drivers.crash(leader, Crash::Kill);
-    let count = |drivers: &Drivers| {
-        let rest = others(leader).into_iter();
-        rest.filter(|it| drivers.has_caught_up(*it)).count()
-    };
+    let count = |drivers: &Drivers| others(leader).into_iter().filter(|it| drivers.has_caught_up(*it)).count();
     assert!(!drivers.run(5 * SECOND, |drivers| count(drivers) < 2));
     drivers.hub.isolate(others(leader)[0], true);
     assert!(drivers.run(5 * SECOND, |drivers| count(drivers) == 0));

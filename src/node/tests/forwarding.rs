@@ -57,8 +57,7 @@ impl Drivers {
         };
         let from = ReplicaId::new(9, Default::default());
         let event = NetworkEvent::Forward { from, forward };
-        let inbox = &self.node(to).context.inbox;
-        inbox.enqueue(|queues| queues.network.push(event));
+        self.node(to).context.inbox.enqueue(|queues| queues.network.push(event));
         answer
     }
 
@@ -269,8 +268,7 @@ fn a_query_is_sent_to_connected_members_only() {
             waits: false,
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
         };
-        let inbox = &drivers.node(leader).context.inbox;
-        inbox.enqueue(|queues| queues.requests.push(Request::Query(follower, question)));
+        drivers.node(leader).context.inbox.enqueue(|queues| queues.requests.push(Request::Query(follower, question)));
         answer
     };
     let mut answer = ask(&drivers);
@@ -350,8 +348,7 @@ impl Lined {
 
     /// Of those below `end` that entered the log.
     fn appended(&self) -> Vec<u64> {
-        let appended = self.outcomes.iter().filter(|(_, it)| it.is_ok());
-        appended.map(|(ticket, _)| *ticket).collect()
+        self.outcomes.iter().filter(|(_, it)| it.is_ok()).map(|(ticket, _)| *ticket).collect()
     }
 }
 

@@ -100,8 +100,7 @@ fn the_limits_are_exact_with_and_without_a_session() {
     }
     let longer = "x".repeat(MAX_LARGE_COMMAND + 1);
     for has_setting in [false, true] {
-        let refusal = encode_again::<Journal>(None, &longer, None, has_setting);
-        let why = refusal.expect_err("too large").why;
+        let why = encode_again::<Journal>(None, &longer, None, has_setting).expect_err("too large").why;
         assert_eq!(why.contains("`large_commands`"), !has_setting, "{why}");
     }
 }

@@ -59,14 +59,12 @@ type Waits = Box<dyn std::any::Any>;
 impl Drivers {
     fn ask_for(&self, asked: Asked, leader: NodeId, follower: NodeId) -> Waits {
         let request = |at: NodeId, request| {
-            let inbox = &self.node(at).context.inbox;
-            inbox.request(request);
+            self.node(at).context.inbox.request(request);
         };
         let read = |at: NodeId| {
             let (reply, answer) = oneshot::channel();
             let deadline = self.now + 3 * SECOND;
-            let inbox = &self.node(at).context.inbox;
-            inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+            self.node(at).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
             Box::new(answer)
         };
         match asked {
@@ -87,16 +85,14 @@ impl Drivers {
             Asked::Remove => {
                 let (reply, answer) = oneshot::channel();
                 let changes = vec![Change::Remove(follower)];
-                let expected = None;
-                request(leader, Request::Change { expected, changes, reply });
+                request(leader, Request::Change { expected: None, changes, reply });
                 Box::new(answer)
             }
         }
     }
 
     fn held(&self) -> BTreeMap<&'static str, usize> {
-        let nodes = self.nodes.iter().flatten();
-        let used = nodes.flat_map(|node| node.driver.in_use());
+        let used = self.nodes.iter().flatten().flat_map(|node| node.driver.in_use());
         used.filter(|(_, used)| *used > 0).collect()
     }
 }

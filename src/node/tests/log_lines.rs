@@ -30,14 +30,12 @@ struct Lines(Vec<String>);
 impl Lines {
     fn take(logged: &Logged, target: &str) -> Self {
         let all = logged.take();
-        let lines = all.iter().filter_map(|line| line.strip_prefix(target));
-        Self(lines.map(str::to_owned).collect())
+        Self(all.iter().filter_map(|line| line.strip_prefix(target)).map(str::to_owned).collect())
     }
 
     fn of(&self, node: NodeId) -> Vec<&str> {
         let field = format!(" node={node} ");
-        let lines = self.0.iter().filter(|line| line.contains(&field));
-        lines.map(String::as_str).collect()
+        self.0.iter().filter(|line| line.contains(&field)).map(String::as_str).collect()
     }
 
     /// Asserts that the node has logged just these lines. Each is given by its start, without the field `node`.

@@ -43,8 +43,7 @@ impl Drivers {
     fn ask_to_read(&self, at: NodeId, timeout: Micros) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
         let (reply, answer) = oneshot::channel();
         let deadline = self.now + timeout;
-        let inbox = &self.node(at).context.inbox;
-        inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+        self.node(at).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         answer
     }
 
@@ -132,8 +131,7 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     }
     drivers.run(100 * MILLI, |_| false);
     assert_eq!(removal(), "Ok");
-    let all = answers.iter_mut().map(|it| it.try_recv().expect("answered"));
-    let last = all.collect::<Vec<_>>().pop();
+    let last = answers.iter_mut().map(|it| it.try_recv().expect("answered")).collect::<Vec<_>>().pop();
     assert!(matches!(last, Some(Err(ProposeError::NotLeader(_)))));
 }
 

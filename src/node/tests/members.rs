@@ -60,8 +60,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         let published = drivers.node(leader).context.published();
         (published.term + 1, published.last)
     };
-    let inbox = &drivers.node(leader).context.inbox;
-    inbox.request(request);
+    drivers.node(leader).context.inbox.request(request);
     let begun = |drivers: &Drivers| drivers.node(leader).context.published().last.index > prev.index;
     assert!(drivers.run(1_000, begun));
 
@@ -69,8 +68,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let entries = EntryBatch::verify(vec![noop], prev, 1, limits::MAX_ENTRY);
     let append = AppendEntries { term, epoch: 1, seq: 0, prev, commit: prev.index, sent_at: 0, count: 1 };
     let event = arrival(drivers.node(next).context.me, Message::Append(append), entries.expect("an entry"));
-    let inbox = &drivers.node(leader).context.inbox;
-    inbox.enqueue(|queues| queues.network.push(event));
+    drivers.node(leader).context.inbox.enqueue(|queues| queues.network.push(event));
     drivers.run(1_000, |_| false);
     assert_eq!(answer.try_recv(), Ok(Err(ChangeError::Unknown)));
 }
@@ -100,8 +98,7 @@ fn a_failed_transfer_can_be_repeated() {
     let transfer = |drivers: &Drivers, to| {
         let (reply, answer) = oneshot::channel();
         let request = Request::Transfer { to: Some(to), reply };
-        let inbox = &drivers.node(leader).context.inbox;
-        inbox.request(request);
+        drivers.node(leader).context.inbox.request(request);
         answer
     };
     // So that only the old leader can be elected afterwards.
@@ -154,8 +151,7 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
 /// A member as the newest configuration of a node has it.
 fn entry(drivers: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
     let configuration = drivers.node(at).context.published().configuration.clone();
-    let entry = configuration.expect("one").member(member).cloned();
-    entry.expect("a member")
+    configuration.expect("one").member(member).cloned().expect("a member")
 }
 
 /// Changes a member as `members update` does.

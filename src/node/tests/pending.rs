@@ -35,8 +35,7 @@ fn every_proposal_is_answered() {
     let mut taken = VecDeque::new();
     pending.take_through(11, &mut taken);
     assert_eq!(taken.len(), 1, "the other has expired");
-    let first = taken.pop_front().expect("one");
-    first.answer(Ok(Some(AnyResponse::new(7_u8))));
+    taken.pop_front().expect("one").answer(Ok(Some(AnyResponse::new(7_u8))));
     assert_eq!(receivers[0].try_recv(), Ok(Ok(7)));
     pending.abandon_after(12);
     assert_eq!(receivers[3].try_recv(), unknown(13));

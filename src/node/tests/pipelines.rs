@@ -81,8 +81,7 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     assert_eq!(outcomes[&30], Err(ProposeError::Deadline));
     assert_eq!(outcomes[&40], Err(ProposeError::Overtaking));
     assert!(outcomes[&0].is_ok() && outcomes[&41].is_ok(), "{outcomes:?}");
-    let appended = outcomes.iter().filter(|(_, outcome)| outcome.is_ok());
-    let appended: Vec<_> = appended.map(|(ticket, _)| *ticket).collect();
+    let appended: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(ticket, _)| *ticket).collect();
     let all_before: Vec<_> = (0..30).chain([41]).collect();
     assert_eq!(appended, all_before, "those before it are");
     assert_eq!(drivers.applied(leader).len(), 31);

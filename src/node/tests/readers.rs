@@ -268,8 +268,7 @@ fn after_a_rebuild(during_replay: fn(&NodeContext)) -> (Option<u64>, u64) {
     assert_eq!(fixture.read().view.0, 200);
     DURING_APPLY.set(Some(Box::new(|| panic!("told to"))));
     let runs = commands(201, 201);
-    let failed = fixture.applier.run(ApplyJob::Entries { runs, last: 201 });
-    failed.expect_err("it panics");
+    fixture.applier.run(ApplyJob::Entries { runs, last: 201 }).expect_err("it panics");
     let context = Arc::clone(&fixture.context);
     DURING_APPLY.set(Some(Box::new(move || during_replay(&context))));
     let history = History { snapshot: None, runs: Box::new(commands(1, 201).into_iter().map(Ok)) };

@@ -98,8 +98,7 @@ impl<S: StateMachine> Replica<S> {
 
     fn command(&mut self, at: InSession, command: &S::Command) -> Option<S::Response> {
         let payload = encode::<S>(Some(at), command).expect("a command");
-        let outcome = self.apply(EntryKind::Command, payload);
-        outcome.expect("readable").unwrap_or_default()
+        self.apply(EntryKind::Command, payload).expect("readable").unwrap_or_default()
     }
 
     fn open(&mut self) -> LogIndex {
@@ -115,8 +114,7 @@ fn sessions_go_through_a_snapshot_with_the_state() {
     let mut one = Replica::new(RouterStateMachine::new());
     let session = one.open();
     let service = |id: &str| RouterCommand::register_service(id, "t", "10.0.0.1:1");
-    let first = one.command(at(session, 1), &service("a"));
-    let first = first.expect("it is applied");
+    let first = one.command(at(session, 1), &service("a")).expect("it is applied");
     assert!(!first.duplicate);
     let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
     let last = LogId::new(1, one.index);
@@ -135,8 +133,7 @@ fn sessions_go_through_a_snapshot_with_the_state() {
     assert_eq!(other.state.untyped().restore(&mut file), Ok(Ok(())));
     (other.index, other.time_us) = (one.index, one.time_us);
     for replica in [&mut one, &mut other] {
-        let again = replica.command(at(session, 1), &service("a"));
-        let again = again.expect("it is remembered");
+        let again = replica.command(at(session, 1), &service("a")).expect("it is remembered");
         assert_eq!((again.duplicate, again.index), (true, first.index));
         let next = replica.command(at(session, 2), &service("b"));
         assert!(!next.expect("it is applied").duplicate);

@@ -211,8 +211,7 @@ fn the_wait_for_an_import_ends_with_it() {
     let (mut drivers, leader, importer) = with_importer(false);
     let [mut importing, mut ready] = [importer, importer % 3 + 1].map(|node| {
         let (waiter, ended) = oneshot::channel();
-        let inbox = &drivers.node(leader).context.inbox;
-        inbox.request(Request::AwaitImport(Some(node), waiter));
+        drivers.node(leader).context.inbox.request(Request::AwaitImport(Some(node), waiter));
         ended
     });
     drivers.run(MILLI, |_| false);
@@ -229,8 +228,7 @@ fn a_transfer_to_an_importing_voter_succeeds_and_the_lead_moves_on() {
     let (mut drivers, leader, importer) = with_importer(false);
     let (reply, mut outcome) = oneshot::channel();
     let to = Some(importer);
-    let inbox = &drivers.node(leader).context.inbox;
-    inbox.request(Request::Transfer { to, reply });
+    drivers.node(leader).context.inbox.request(Request::Transfer { to, reply });
     drivers.run(SECOND / 2, |_| false);
     assert_eq!(outcome.try_recv(), Ok(Ok(importer)));
     assert!(drivers.leader().is_some_and(|node| node != importer));

@@ -531,8 +531,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
             _ => None,
         };
-        let sent = drivers.reaction(node, event).into_iter();
-        let answers: Vec<_> = sent.filter_map(answer).collect();
+        let answers: Vec<_> = drivers.reaction(node, event).into_iter().filter_map(answer).collect();
         assert_eq!(answers, [(leader, id, SnapshotStatus::Refused)]);
     }
     let refused = figures.of("snapshot_transfers_total", format!("{node}/refused"));

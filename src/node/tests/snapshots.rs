@@ -19,8 +19,7 @@ const SECOND: u64 = 1_000_000;
 pub(super) fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk> {
     let folder = SnapshotFolder::new(&Arc::new(disk.clone()));
     let frozen = FrozenReplica { sessions: Sessions::default(), machine: Journal::default().freeze() };
-    let written = folder.write(head, Box::new(frozen), &mut |_| Ok(()));
-    written.expect("written");
+    folder.write(head, Box::new(frozen), &mut |_| Ok(())).expect("written");
     folder.sync_written().expect("synced");
     folder.name_written(head.last).expect("named");
     folder.sync_names().expect("synced");

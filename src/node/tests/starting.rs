@@ -67,8 +67,7 @@ async fn a_cluster_of_one_reports_a_new_address_only_if_its_settings_name_one() 
     let free = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
     let named = free.clone().advertise("127.0.0.1:1");
     for (cluster, advises) in [(free.clone(), false), (free, false), (named, true)] {
-        let node = builder.clone().start(Journal::default(), cluster).await;
-        let node = node.expect("starts");
+        let node = builder.clone().start(Journal::default(), cluster).await.expect("starts");
         node.wait_until_leading().await.expect("it leads");
         let advice = node.status().advice;
         assert_eq!(advice.is_some(), advises, "{advice:?}");

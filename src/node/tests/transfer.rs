@@ -12,8 +12,7 @@ const MILLI: Micros = 1_000;
 impl Drivers {
     fn transfer_soon(&mut self, leader: NodeId) -> oneshot::Receiver<Result<NodeId, TransferError>> {
         let (reply, answer) = oneshot::channel();
-        let inbox = &self.node(leader).context.inbox;
-        inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
+        self.node(leader).context.inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
         self.run(MILLI, |_| false);
         answer
     }
@@ -24,8 +23,7 @@ fn a_failed_replica_refuses_a_transfer_at_once() {
     let (mut drivers, leader) = led();
     drivers.isolate_others(leader, true);
     let mut first = drivers.transfer_soon(leader);
-    let inbox = &drivers.node(leader).context.inbox;
-    inbox.enqueue(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
+    drivers.node(leader).context.inbox.enqueue(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
     let mut second = drivers.transfer_soon(leader);
     for asked in [&mut first, &mut second] {
         assert_eq!(asked.try_recv(), Ok(Err(TransferError::Stopped)));

@@ -58,8 +58,7 @@ pub(super) fn send_uncommitted<S: StateMachine>(
         Message::Append(append),
         EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
     );
-    let inbox = &drivers.node(node).context.inbox;
-    inbox.enqueue(|queues| queues.network.push(event));
+    drivers.node(node).context.inbox.enqueue(|queues| queues.network.push(event));
 }
 
 #[test]

@@ -256,9 +256,11 @@ fn a_dead_member_stays_stalled_without_writes() {
 #[test]
 fn every_metric_is_documented() {
     let text = include_str!("../../../docs/metrics.md");
-    let more = [&READS_NAME, &LEASES_NAME, &TRANSFERS_NAME].into_iter();
-    let more = more.chain(&PROPOSE_NAMES).chain(&ROOM_NAMES);
-    let more = more.chain(&PEER_NAMES);
+    let more = [&READS_NAME, &LEASES_NAME, &TRANSFERS_NAME]
+        .into_iter()
+        .chain(&PROPOSE_NAMES)
+        .chain(&ROOM_NAMES)
+        .chain(&PEER_NAMES);
     for name in NodeMetrics::NAMES.iter().chain(more) {
         assert!(text.contains(&format!("`{name}`")), "{name}");
     }

@@ -83,8 +83,7 @@ pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
         let line = about.lines().find_map(|line| line.strip_prefix(key))?;
         line.trim_start().strip_prefix('=').map(|quoted| quoted.trim().trim_matches('"'))
     };
-    let cluster = value("cluster_id").and_then(|id| id.parse().ok());
-    let cluster = cluster.ok_or_else(|| CertsError::Read {
+    let cluster = value("cluster_id").and_then(|id| id.parse().ok()).ok_or_else(|| CertsError::Read {
         path: dir.join("cluster.toml"),
         source: io::Error::new(io::ErrorKind::InvalidData, "it names no cluster_id"),
     })?;
@@ -118,9 +117,7 @@ pub(super) fn stage(staging: &Path, plan: &Plan) -> Result<(), CertsError> {
 }
 
 pub(super) fn make_dir(path: &Path) -> Result<(), CertsError> {
-    let mut builder = DirBuilder::new();
-    let made = builder.recursive(true).mode(0o755).create(path);
-    made.map_err(|error| CertsError::write(path, error))
+    DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(|error| CertsError::write(path, error))
 }
 
 pub(super) fn write_new(path: &Path, text: &str, secret: bool) -> io::Result<()> {
@@ -148,6 +145,5 @@ pub(super) fn replace(path: &Path, text: &str, secret: bool) -> Result<(), Certs
 }
 
 pub(super) fn sync_dir(path: &Path) -> Result<(), CertsError> {
-    let synced = crate::os::naming::sync_names(path);
-    synced.map_err(|error| CertsError::write(path, error))
+    crate::os::naming::sync_names(path).map_err(|error| CertsError::write(path, error))
 }

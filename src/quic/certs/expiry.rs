@@ -59,8 +59,7 @@ impl End {
     }
 
     fn level(&self, now: UnixTime) -> ExpiryLevel {
-        let mut thresholds = self.thresholds().into_iter();
-        let passed = thresholds.rfind(|(_, from)| *from <= now.as_secs());
+        let passed = self.thresholds().into_iter().rfind(|(_, from)| *from <= now.as_secs());
         passed.map_or(ExpiryLevel::Far, |(level, _)| level)
     }
 }
@@ -68,15 +67,13 @@ impl End {
 /// When certificates from the cluster's own CAs expire: `name`, then `name-2` and so on.
 pub(crate) fn ends(name: &str, all: &[CertificateDer<'_>]) -> Vec<End> {
     let ends = dates(name, all, |certificate| Some(validity(certificate)?.1));
-    let ends = ends.into_iter();
-    ends.map(|(name, at)| End::new(name, at)).collect()
+    ends.into_iter().map(|(name, at)| End::new(name, at)).collect()
 }
 
 /// When a company's certificate expires, and the intermediate that has issued it: `name` and `name-issuer`.
 pub(crate) fn company_ends(name: &str, chain: &[CertificateDer<'_>]) -> Vec<End> {
     let named = [name.to_owned(), format!("{name}-issuer")].into_iter().zip(chain);
-    let ends = named.filter_map(|(name, certificate)| End::of_company(&name, certificate));
-    ends.collect()
+    named.filter_map(|(name, certificate)| End::of_company(&name, certificate)).collect()
 }
 
 /// When each revocation list was issued: `ca`, then `ca-2` and so on, in the order of the file.
@@ -164,8 +161,7 @@ impl ExpiryMonitor {
         }
         let thresholds = ends.iter().flat_map(End::thresholds);
         let waits = thresholds.map(|(_, from)| from.saturating_sub(now.as_secs()));
-        let waits = waits.filter(|wait| *wait > 0).map(Duration::from_secs);
-        waits.fold(LOOK, Duration::min)
+        waits.filter(|wait| *wait > 0).map(Duration::from_secs).fold(LOOK, Duration::min)
     }
 
     /// Sets the gauges for the age of revocation lists.
@@ -246,13 +242,11 @@ mod tests {
     }
 
     fn days(all: &[(&str, u64)]) -> Vec<(String, u64)> {
-        let owned = all.iter().map(|&(name, day)| (name.to_owned(), day));
-        owned.collect()
+        all.iter().map(|&(name, day)| (name.to_owned(), day)).collect()
     }
 
     fn dates(all: &[(&str, u64)]) -> Vec<(String, UnixTime)> {
-        let all = days(all).into_iter();
-        all.map(|(name, day)| (name, at(day))).collect()
+        days(all).into_iter().map(|(name, day)| (name, at(day))).collect()
     }
 
     /// A CA is rotated twice, each time with two in the bundle for a while.
@@ -267,8 +261,7 @@ mod tests {
                 &[("peer", 365), ("peer-ca", old), ("peer-ca-2", new)],
                 &[("peer", 365), ("peer-ca", new)],
             ] {
-                let all = dates(ends).into_iter().map(|(name, at)| End::new(name, at));
-                let all: Vec<_> = all.collect();
+                let all: Vec<_> = dates(ends).into_iter().map(|(name, at)| End::new(name, at)).collect();
                 let look = || expiry.look(NodeLabels::new(Default::default(), 7), &all, at(1));
                 metrics::with_local_recorder(&gauges, look);
                 assert_eq!(shown_days(&gauges, GAUGE, "cert"), days(ends));

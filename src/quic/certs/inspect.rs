@@ -122,8 +122,7 @@ fn read(dir: &Path, name: &str, stem: &'static str) -> Result<Vec<CertificateInf
         let der = der.map_err(|_| bad())?;
         let mut info = inspect(&der, name, stem).ok_or_else(bad)?;
         let key = path.with_extension("key");
-        let mode = fs::metadata(key).map(|metadata| metadata.permissions().mode() & 0o7777);
-        info.key_mode = mode.ok();
+        info.key_mode = fs::metadata(key).map(|metadata| metadata.permissions().mode() & 0o7777).ok();
         all.push(info);
     }
     if all.is_empty() { Err(bad()) } else { Ok(all) }
@@ -156,8 +155,7 @@ fn inspect(der: &CertificateDer<'_>, name: &str, stem: &'static str) -> Option<C
 }
 
 fn common_name(name: &x509_parser::x509::X509Name<'_>) -> String {
-    let mut names = name.iter_common_name();
-    let text = names.next().and_then(|name| name.as_str().ok());
+    let text = name.iter_common_name().next().and_then(|name| name.as_str().ok());
     text.unwrap_or_default().to_owned()
 }
 
@@ -201,8 +199,7 @@ pub(super) fn revoked(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError>
     let mut serials = Vec::new();
     for der in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
         let der = der.map_err(|_| CertsError::Content(path.clone()))?;
-        let parsed = x509_parser::parse_x509_crl(&der);
-        let (_, list) = parsed.map_err(|_| CertsError::Content(path.clone()))?;
+        let (_, list) = x509_parser::parse_x509_crl(&der).map_err(|_| CertsError::Content(path.clone()))?;
         let revoked = list.iter_revoked_certificates();
         serials.extend(revoked.map(|one| hex(plain(one.raw_serial()))));
     }

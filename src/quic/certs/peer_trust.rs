@@ -174,8 +174,7 @@ impl PeerTrust {
         client_config(key, clock, |builder| match self.clone() {
             Self::Own(own) => builder.with_webpki_verifier(own.acceptors),
             trust => verify_servers(builder, move |chain, dialled, now| {
-                let node = node_of_dns_name(&dialled.to_str());
-                let node = node.ok_or_else(|| refusal("no node was dialled"))?;
+                let node = node_of_dns_name(&dialled.to_str()).ok_or_else(|| refusal("no node was dialled"))?;
                 trust.verify(chain, Holder::Acceptor(node), now)
             }),
         })

@@ -176,8 +176,7 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         files.extend([pem, crl]);
     }
     let next = dir.join(NEXT);
-    let removed = fs::remove_dir_all(&next);
-    removed.map_err(|error| CertsError::write(&next, error))?;
+    fs::remove_dir_all(&next).map_err(|error| CertsError::write(&next, error))?;
     sync_dir(dir)?;
     Ok(files)
 }
@@ -230,8 +229,7 @@ fn mark(dir: &Path, name: &str) -> Result<(), CertsError> {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), CertsError> {
-    let renamed = fs::rename(from, to);
-    renamed.map_err(|error| CertsError::write(to, error))
+    fs::rename(from, to).map_err(|error| CertsError::write(to, error))
 }
 
 #[cfg(test)]

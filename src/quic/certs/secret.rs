@@ -131,8 +131,7 @@ impl Secret {
     /// If the file exists or cannot be written.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), SecretError> {
         let path = path.as_ref();
-        let written = write_new(path, &(self.expose() + "\n"), true);
-        written.map_err(|error| CertsError::write(path, error))?;
+        write_new(path, &(self.expose() + "\n"), true).map_err(|error| CertsError::write(path, error))?;
         Ok(sync_dir(&path.with_file_name("."))?)
     }
 

@@ -121,8 +121,7 @@ impl CaBundle {
         }
         let mut roots = RootCertStore::empty();
         for certificate in &cas {
-            let added = roots.add(certificate.clone());
-            added.map_err(|error| ca.error(error))?;
+            roots.add(certificate.clone()).map_err(|error| ca.error(error))?;
         }
         for (root, certificate) in roots.roots.iter().zip(&cas).filter(|_| crl.is_some()) {
             if !parsed_crls.iter().any(|list| list.issuer() == &*root.subject) {
@@ -184,8 +183,7 @@ impl CaBundle {
         let issues = |issuers: &[CertificateDer<'_>], issued: &[CertificateDer<'_>]| {
             let mut issued = issued.iter().flat_map(EndEntityCert::try_from);
             issued.any(|ca| {
-                let mut issuers = issuers.iter().flat_map(webpki::anchor_from_trusted_cert);
-                issuers.any(|issuer| ca.issuer() == &*issuer.subject)
+                issuers.iter().flat_map(webpki::anchor_from_trusted_cert).any(|issuer| ca.issuer() == &*issuer.subject)
             })
         };
         let cas = self.cas();
@@ -219,8 +217,7 @@ impl CaBundle {
     pub(crate) fn end(&self, name: &str, chain: &[CertificateDer<'_>]) -> Option<End> {
         let now = UnixTime::now();
         let ends = self.cas().iter().filter_map(|ca| Some((leads_to(chain, ca, now), End::of_company(name, ca)?)));
-        let last = ends.max_by_key(|(is_in_use, end)| (*is_in_use, end.at));
-        last.map(|(_, end)| end)
+        ends.max_by_key(|(is_in_use, end)| (*is_in_use, end.at)).map(|(_, end)| end)
     }
 
     /// When each revocation list was issued: `name`, then `name-2` and so on.
@@ -299,8 +296,7 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime
         let roots = [webpki::anchor_from_trusted_cert(ca)?];
         let usage = KeyUsage::server_auth();
         let leaf = EndEntityCert::try_from(chain.leaf)?;
-        let path = leaf.verify_for_usage(algorithms, &roots, chain.intermediates, at, usage, None, None);
-        path.map(drop)
+        leaf.verify_for_usage(algorithms, &roots, chain.intermediates, at, usage, None, None).map(drop)
     };
     let verify = |at| verify(at).map_err(|error| cause(error, Usage::Server));
     verify_without_dates(chain.leaf, now, verify).is_ok()
@@ -316,8 +312,7 @@ fn is_listed(certificate: &CertificateDer<'_>, lists: &[CertRevocationList<'_>])
 }
 
 fn keys<'a>(all: &'a [CertificateDer<'a>]) -> impl Iterator<Item = Vec<u8>> + 'a {
-    let anchors = all.iter().flat_map(webpki::anchor_from_trusted_cert);
-    anchors.map(|anchor| anchor.subject_public_key_info.to_vec())
+    all.iter().flat_map(webpki::anchor_from_trusted_cert).map(|anchor| anchor.subject_public_key_info.to_vec())
 }
 
 fn subject(certificate: &CertificateDer<'_>) -> String {

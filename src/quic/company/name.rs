@@ -64,8 +64,7 @@ impl StatedName {
 
     /// Says what was expected, and which names were found.
     pub(crate) fn mismatch(expected: &str, found: &[Self]) -> String {
-        let shown = found.iter().take(SHOWN_NAMES);
-        let shown: Vec<_> = shown.map(|name| name.text.escape_debug().to_string()).collect();
+        let shown: Vec<_> = found.iter().take(SHOWN_NAMES).map(|name| name.text.escape_debug().to_string()).collect();
         let found = match found.len() {
             0 => "no DNS or URI name (a common name does not count)".to_owned(),
             1..=SHOWN_NAMES => shown.join(", "),

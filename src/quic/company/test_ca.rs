@@ -82,8 +82,7 @@ impl TestCa {
         let mut params = params(&[]);
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let signed = params.signed_by(other.issuer.key(), &self.issuer);
-        signed.expect("signed").pem()
+        params.signed_by(other.issuer.key(), &self.issuer).expect("signed").pem()
     }
 
     /// One of a cluster's own CAs, to sign what it never would.

@@ -97,10 +97,8 @@ fn malformed_names_are_refused_with_their_cause() {
 fn verdict(cas: &CaBundle, leaf: &Leaf) -> String {
     let certificate = leaf.certificate();
     let chain = Chain::of(certificate.chain()).expect("a leaf");
-    let verdicts = [Usage::Client, Usage::Server].map(|usage| {
-        let verified = cas.verify(chain, usage, UnixTime::now());
-        verified.map_or_else(explain, |()| "ok".to_owned())
-    });
+    let verdicts = [Usage::Client, Usage::Server]
+        .map(|usage| cas.verify(chain, usage, UnixTime::now()).map_or_else(explain, |()| "ok".to_owned()));
     assert_eq!(verdicts[0], verdicts[1]);
     verdicts[0].clone()
 }
@@ -126,8 +124,7 @@ fn lists_are_optional_but_an_unknown_status_is_never_allowed() {
         (root.list(&[]) + &root.list(&[issuer.serial]), "one complete list"),
         (String::new(), "no revocation list in PEM form"),
     ] {
-        let loaded = CaBundle::from_pem(root.pem.as_bytes(), Some(lists.as_bytes()));
-        let error = loaded.expect_err(expected).to_string();
+        let error = CaBundle::from_pem(root.pem.as_bytes(), Some(lists.as_bytes())).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -170,8 +167,7 @@ fn no_ca_of_one_trust_can_issue_one_of_the_other() {
 fn files_from_an_editor_give_the_same_trust() {
     let cas = ["one", "two"].map(TestCa::new);
     let edited = |ca: &TestCa| format!("\u{feff}{}\r\n# a note\r\n", ca.pem.replace('\n', "\r\n"));
-    let bundle = CaBundle::from_pem(cas.each_ref().map(edited).concat().as_bytes(), None);
-    let bundle = bundle.expect("a bundle");
+    let bundle = CaBundle::from_pem(cas.each_ref().map(edited).concat().as_bytes(), None).expect("a bundle");
     for ca in &cas {
         assert_eq!(verdict(&bundle, &ca.issue(&["a.test"])), "ok");
     }

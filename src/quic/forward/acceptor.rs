@@ -143,8 +143,7 @@ pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, 
 }
 
 async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answers: &Arc<Answers>) -> End {
-    let frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
-    let mut frames = frames.with(link.extensions);
+    let mut frames = ForwardAssembler::new(link.class, false, shared.frame_limits).with(link.extensions);
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
     let mut next_id = 0;
     let mut events = Vec::new();

@@ -297,8 +297,7 @@ impl State {
         self.sent_bytes = 0;
         self.wanted = false;
         self.next_deadline = None;
-        let waiting = self.waiting.drain(..);
-        waiting.map(|(forward, _)| (forward.reply, Err(Unsent))).collect()
+        self.waiting.drain(..).map(|(forward, _)| (forward.reply, Err(Unsent))).collect()
     }
 
     fn expire(&mut self, now: Instant) -> Answers {
@@ -561,8 +560,7 @@ mod tests {
         /// Removes the proposals that end, and notes their answers.
         fn end(&mut self, ends: impl Fn(&Proposal) -> bool, unsent: &Forwarded) {
             let waiting = self.waiting.iter().map(|it| (it, unsent.clone()));
-            let all = waiting.chain(self.sent.values().map(|it| (it, UNKNOWN)));
-            let ended = all.filter(|(it, _)| ends(it));
+            let ended = waiting.chain(self.sent.values().map(|it| (it, UNKNOWN))).filter(|(it, _)| ends(it));
             self.due.extend(ended.map(|(it, told)| (it.number, told)));
             self.waiting.retain(|it| !ends(it));
             self.sent.retain(|_, it| !ends(it));

@@ -108,8 +108,7 @@ impl<'a> Io<'a> {
             if let Err(end) = write_all(self.link, send, &mut burst, written).await {
                 return end;
             }
-            let sent = &self.link.frames_out;
-            sent.fetch_add(frames as u64, Ordering::Relaxed);
+            self.link.frames_out.fetch_add(frames as u64, Ordering::Relaxed);
         }
     }
 

@@ -105,8 +105,7 @@ fn batch(port: u16, segment: usize, contents: &[u8]) -> Transmit<'_> {
 }
 
 fn send(socket: &BatchSocket, port: u16, bytes: usize) {
-    let sent = socket.try_send(&batch(port, MTU, &vec![0; bytes]));
-    sent.expect("the socket has room");
+    socket.try_send(&batch(port, MTU, &vec![0; bytes])).expect("the socket has room");
 }
 
 async fn turns(count: u64) {

@@ -75,8 +75,7 @@ impl Site {
 
     /// Claims to be node 2, and trusts every real node.
     fn claimant(&self, leaf: &Leaf) -> Credentials {
-        let credentials = self.credentials(2, Step::TrustsBoth);
-        credentials.presenting(&leaf.certificate())
+        self.credentials(2, Step::TrustsBoth).presenting(&leaf.certificate())
     }
 
     /// Checks that node 1 refuses to be dialled by the holder of `leaf` as node 2, and to dial it, during a move and
@@ -132,8 +131,7 @@ async fn dial(from: Credentials, to: Credentials) -> Result<(), String> {
         let _connection = acceptor.accept(LinkClass::Data).await;
         let _ = until_done.await;
     });
-    let dialled = dialer.dial(address.expect("bound"), 2, LinkClass::Data);
-    dialled.await.map(drop).map_err(|error| error.to_string())
+    dialer.dial(address.expect("bound"), 2, LinkClass::Data).await.map(drop).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -210,8 +208,7 @@ fn a_signature_that_is_in_neither_bundle_does_not_join_the_trusts() {
     let (leaf, list) = (own.issue(&[&uri, &dns]), own.list(&[]) + &site.ca.list(&[]));
     let [ca, cert, key, list] = [&own.pem, &leaf.cert, &leaf.key, &list].map(String::as_bytes);
     let credentials = Credentials::from_pem(ca, cert, key, list).expect("credentials");
-    let both = credentials.clone().with_company_trust(site.cas.clone(), pattern());
-    let both = both.expect("apart");
+    let both = credentials.clone().with_company_trust(site.cas.clone(), pattern()).expect("apart");
     let [uri, dns] = site.own_names(2);
     let (mut by_company, mut by_own) = (site.ca.issue(&[&uri, &dns]), own.issue(&["raft-2.test"]));
     by_company.cert += &own.cross_sign(&site.ca, "company");
@@ -298,8 +295,7 @@ fn a_certificate_that_is_issued_anew_from_the_secret_keeps_both_trusts() {
     let one = Node::start(options(both.expect("credentials")));
     let leaf = site.ca.issue(&["raft-2.test"]).certificate();
     let two = Credentials::from_secret(&secret, "test", 2).expect("issued");
-    let two = two.with_company_trust(site.cas.clone(), pattern());
-    let two = two.and_then(|both| both.with_company_certificate(leaf));
+    let two = two.with_company_trust(site.cas.clone(), pattern()).and_then(|both| both.with_company_certificate(leaf));
     let mut two = Node::start(options(two.expect("credentials")));
     two.transport.set_peers(&[one.peer()]);
     two.up(vec![1]);

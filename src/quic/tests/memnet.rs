@@ -205,8 +205,7 @@ impl AsyncUdpSocket for MemSocket {
         loop {
             let mut count = 0;
             while count < bufs.len().min(meta.len()) {
-                let due = inbox.coming.first_entry();
-                let due = due.filter(|next| next.key().0 <= Instant::now());
+                let due = inbox.coming.first_entry().filter(|next| next.key().0 <= Instant::now());
                 let Some(Datagram { from, bytes }) = due.map(|next| next.remove()) else {
                     break;
                 };

@@ -395,8 +395,7 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
 }
 
 async fn connect(end: &RawEnd) -> Connection {
-    let dialled = end.dial(at(1), 1, LinkClass::Data).await;
-    dialled.expect("connected")
+    end.dial(at(1), 1, LinkClass::Data).await.expect("connected")
 }
 
 #[tokio::test(start_paused = true)]

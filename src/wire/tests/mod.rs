@@ -172,8 +172,7 @@ fn every_kind_comes_back_wherever_it_is_cut() {
             let early = frames.next_frame().expect("valid so far");
             assert_eq!(early.is_some(), cut == all.len());
             frames.feed(all.slice(cut..));
-            let frame = early.or_else(|| frames.next_frame().expect("valid"));
-            let frame = frame.expect("whole");
+            let frame = early.or_else(|| frames.next_frame().expect("valid")).expect("whole");
             assert_eq!(frame.message, message);
             let beside = [frame.entries.chunks().concat(), frame.chunk.concat()];
             assert_eq!(beside.concat(), body(&message));
