@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn every_stream_has_a_new_epoch_and_the_current_facts_of_its_peer() {
         let (hub, (sender, events)) = (InProcessHub::default(), std::sync::mpsc::channel());
-        let sink: EventSink = Arc::new(move |new| new.drain(..).for_each(|it| drop(sender.send(it))));
+        let sink: EventSink = Arc::new(move |new| new.drain(..).for_each(|event| drop(sender.send(event))));
         let seen = || -> Vec<_> {
             let told = events.try_iter().map(|event| match event {
                 NetworkEvent::Up { epoch, facts, .. } => (epoch, Some(facts.facts.blank)),

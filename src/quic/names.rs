@@ -175,7 +175,7 @@ mod tests {
         assert!(why.contains("cannot start a thread"), "{why}");
         STACK_BYTES.set(usual);
         let found = look_up().await.expect("found");
-        assert!(found.iter().any(|it| it.ip().is_loopback()), "{found:?}");
+        assert!(found.iter().any(|address| address.ip().is_loopback()), "{found:?}");
     }
 
     #[tokio::test(start_paused = true)]

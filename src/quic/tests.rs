@@ -101,7 +101,7 @@ fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
         let (observer, end) = (one.transport.observer(), Instant::now() + TIMEOUT);
         // quinn's search ends within 20 bytes of the bound.
         let found = |mtu| (bound - 20..=bound).contains(&mtu);
-        while !(observer.stats().iter()).any(|it| it.class == LinkClass::Data && found(it.mtu)) {
+        while !(observer.stats().iter()).any(|link| link.class == LinkClass::Data && found(link.mtu)) {
             assert!(Instant::now() < end, "not {bound}: {:?}", observer.stats());
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -147,7 +147,7 @@ fn idle_connections_are_silent_between_slow_heartbeats() {
     one.transport.set_peers(&[two.peer()]);
     one.up(vec![2]);
     let observer = one.transport.observer();
-    let sent = || -> u64 { observer.stats().iter().map(|it| it.datagrams_sent).sum() };
+    let sent = || -> u64 { observer.stats().iter().map(|link| link.datagrams_sent).sum() };
     assert!((0..20).any(|_| {
         let before = sent();
         std::thread::sleep(Duration::from_millis(500));
@@ -173,7 +173,7 @@ fn idle_connections_survive_different_idle_timeouts() {
             let left = end.saturating_duration_since(Instant::now());
             one.events.recv_timeout(left).ok()
         });
-        events.filter(|it| matches!(it, NetworkEvent::Down { .. })).count() == 0 && were_up
+        events.filter(|event| matches!(event, NetworkEvent::Down { .. })).count() == 0 && were_up
     });
     assert!(survived);
 }
@@ -198,7 +198,7 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    let mut downs = observer.peer(2).dialled.into_iter().flat_map(|it| it.downs);
+    let mut downs = observer.peer(2).dialled.into_iter().flat_map(|class| class.downs);
     assert!(downs.any(|(why, _)| why == "DNS failure"));
 }
 

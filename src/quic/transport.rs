@@ -568,7 +568,7 @@ mod tests {
             [(&[(2, "a"), (3, "b"), (2, "c")][..], ["a c", "b"]), (&[(2, "d")], ["d", ""]), (&[], ["", ""])]
         {
             transport.set_other_addresses(&others.iter().map(at).collect::<Vec<_>>());
-            let known = peers.each_ref().map(|it| lock(&it.other_addresses).join(" "));
+            let known = peers.each_ref().map(|peer| lock(&peer.other_addresses).join(" "));
             assert_eq!(known, expected);
         }
     }

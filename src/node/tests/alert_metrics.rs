@@ -131,7 +131,7 @@ fn leases_that_ran_out_are_counted_by_kind() {
 fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
     let figures = Figures::default();
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
-    let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|it| figures.gauge(it, leader));
+    let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|name| figures.gauge(name, leader));
     for count in [3, 2] {
         let written = |drivers: &Drivers| drivers.node(leader).driver.log().counters().entry_bytes;
         let before = written(&drivers);

@@ -57,7 +57,7 @@ impl World {
 
     fn leader_answers(&mut self, nth: usize) {
         let caller = self.callers.get_mut(nth);
-        if let Some(caller) = caller.filter(|it| matches!(it.stage, Stage::Sent(..)))
+        if let Some(caller) = caller.filter(|caller| matches!(caller.stage, Stage::Sent(..)))
             && let Stage::Sent(ticket, proposal) = std::mem::replace(&mut caller.stage, Stage::Named)
         {
             self.context.forwarded.named(ticket, *proposal);
@@ -97,11 +97,11 @@ impl World {
             callers.fold(Micros::MAX, |next, caller| next.min(caller.deadline))
         };
         assert!(next_named > now);
-        assert!(next_named <= earliest(|it| matches!(it, Stage::Named)));
+        assert!(next_named <= earliest(|stage| matches!(stage, Stage::Named)));
         let next_appended = self.context.pending.next_deadline();
         assert!(next_appended > now);
-        assert!(next_appended <= earliest(|it| matches!(it, Stage::Appended)));
-        let forwarded = earliest(|it| !matches!(it, Stage::Appended)) < Micros::MAX;
+        assert!(next_appended <= earliest(|stage| matches!(stage, Stage::Appended)));
+        let forwarded = earliest(|stage| !matches!(stage, Stage::Appended)) < Micros::MAX;
         assert_eq!(self.context.forwarded.any(), forwarded, "seed {seed}");
     }
 }

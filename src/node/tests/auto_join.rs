@@ -24,7 +24,7 @@ fn led(wanted: bool) -> (Drivers, NodeId) {
 /// What is committed as far as a node knows.
 fn committed(drivers: &Drivers, at: NodeId) -> Configuration {
     let committed = drivers.node(at).context.published().committed.clone();
-    committed.map_or_else(Configuration::default, |(_, it)| Configuration::clone(&it))
+    committed.map_or_else(Configuration::default, |(_, configuration)| Configuration::clone(&configuration))
 }
 
 fn me(drivers: &Drivers, node: NodeId) -> ReplicaId {

@@ -33,15 +33,15 @@ struct Transfer {
 
 impl Transfer {
     fn begin(voters: usize, keep_for_peers_entries: u64) -> Self {
-        Self::begin_with(voters, |it| it.keep_for_peers_entries = keep_for_peers_entries)
+        Self::begin_with(voters, |options| options.keep_for_peers_entries = keep_for_peers_entries)
     }
 
     fn begin_with(voters: usize, edit: impl FnOnce(&mut SnapshotOptions)) -> Self {
         let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let machine = || DiskLedgerWorkload.machine();
-        let mut drivers = Drivers::of(machine, voters, options, |it| {
-            (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
-            edit(it);
+        let mut drivers = Drivers::of(machine, voters, options, |snapshots| {
+            (snapshots.chunk_bytes, snapshots.send_bytes_per_second) = (64, 12);
+            edit(snapshots);
         });
         drivers.run(2 * SECOND, |_| false);
         let leader = drivers.leader().expect("a leader");
@@ -171,9 +171,9 @@ fn an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes()
 
 #[test]
 fn an_export_is_replaced_once_few_entries_exceed_the_size_of_the_log() {
-    let mut transfer = Transfer::begin_with(1, |it| {
-        (it.every_bytes, it.keep_tail_bytes) = (30_000, 0);
-        it.keep_for_peers_entries = 1000;
+    let mut transfer = Transfer::begin_with(1, |options| {
+        (options.every_bytes, options.keep_tail_bytes) = (30_000, 0);
+        options.keep_for_peers_entries = 1000;
     });
     transfer.commit(20, LARGE);
     assert_eq!(transfer.exports_after(1), [true]);

@@ -125,7 +125,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
     assert!(refusal.contains("the leader's disk is used up"), "{refusal}");
 
     drivers.set_full(&others(leader), false);
-    assert!(drivers.run(5 * SECOND, |drivers| { drivers.leader().is_some_and(|it| it != leader) }));
+    assert!(drivers.run(5 * SECOND, |drivers| { drivers.leader().is_some_and(|node| node != leader) }));
     drivers.set_full(&[leader], false);
 }
 
@@ -133,7 +133,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
 fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
     let (mut drivers, lone) = led();
     drivers.hub.isolate(lone, true);
-    let others_stale = |drivers: &Drivers| others(lone).iter().any(|it| drivers.stale(*it).is_some());
+    let others_stale = |drivers: &Drivers| others(lone).iter().any(|node| drivers.stale(*node).is_some());
     assert!(!drivers.run(2 * SECOND, |drivers| others_stale(drivers) || drivers.stale(lone).is_some()));
     assert!(!drivers.run(3 * SECOND, others_stale));
     assert_eq!(drivers.stale(lone), Some(Stale::NoLeader));
@@ -145,7 +145,7 @@ fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
 fn a_pause_of_the_process_does_not_make_a_node_stale() {
     let (mut drivers, _) = led();
     drivers.now += 60 * SECOND;
-    assert!(!drivers.run(5 * SECOND, |drivers| { (1..=3).any(|it| drivers.stale(it).is_some()) }));
+    assert!(!drivers.run(5 * SECOND, |drivers| { (1..=3).any(|node| drivers.stale(node).is_some()) }));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_node_that_returns_has_to_catch_up_like_one_that_starts() {
 fn nobody_has_to_catch_up_after_an_ordinary_election_and_all_do_after_an_outage() {
     let (mut drivers, leader) = led();
     drivers.crash(leader, Crash::Kill);
-    let count = |drivers: &Drivers| others(leader).into_iter().filter(|it| drivers.has_caught_up(*it)).count();
+    let count = |drivers: &Drivers| others(leader).into_iter().filter(|node| drivers.has_caught_up(*node)).count();
     assert!(!drivers.run(5 * SECOND, |drivers| count(drivers) < 2));
     drivers.hub.isolate(others(leader)[0], true);
     assert!(drivers.run(5 * SECOND, |drivers| count(drivers) == 0));

@@ -155,7 +155,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     drivers.run(SECOND, |_| false);
     let now = drivers.leader_soon();
     let applied = drivers.applied(now);
-    let times = applied.iter().filter(|it| *it == "between").count();
+    let times = applied.iter().filter(|command| *command == "between").count();
     assert!(times <= 1, "{applied:?}");
 }
 
@@ -348,7 +348,7 @@ impl Lined {
 
     /// Of those below `end` that entered the log.
     fn appended(&self) -> Vec<u64> {
-        self.outcomes.iter().filter(|(_, it)| it.is_ok()).map(|(ticket, _)| *ticket).collect()
+        self.outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(ticket, _)| *ticket).collect()
     }
 }
 

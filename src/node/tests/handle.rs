@@ -154,7 +154,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     let lost = || ProposeError::Unknown { index: 5, term: 1 };
     let full = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
     let (late, not_kept) = (|| ProposeError::Deadline, SessionRefusal::AnswerNotKept);
-    let [nowhere, here, there] = [None, Some(2), Some(1)].map(|it| move || not_leader(it));
+    let [nowhere, here, there] = [None, Some(2), Some(1)].map(|leader| move || not_leader(leader));
     let mut session = node.resume_session(9, 1);
     for (forward, errors, paused_ms, certainty) in [
         (false, vec![lost(), full(70), there()], 80, Unknown),
@@ -240,7 +240,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         assert_eq!(at_once(&mut call), None);
         let readers = take(&node).reads;
         assert_eq!(readers.len(), usize::from(asks), "{last}");
-        readers.into_iter().for_each(|it| it.answer(Ok(last)));
+        readers.into_iter().for_each(|reader| reader.answer(Ok(last)));
         assert_eq!(at_once(&mut call), None, "{last} is not applied");
         context.set_apply_is_behind(asks, last - 1);
         let runs = vec![frame(LogId::new(1, last), EntryKind::Noop, last, &[])];
@@ -260,7 +260,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
     let three = [(); 3].map(|()| at_once(read(Linearizable)));
     assert_eq!(three, [None, None, full]);
     let labels = ["2/at_least", "2/local", "2/lease", "2/linearizable"];
-    assert_eq!(labels.map(|it| figures.of("reads_total", it)), [1, 2, 3, 4]);
+    assert_eq!(labels.map(|label| figures.of("reads_total", label)), [1, 2, 3, 4]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,7 +274,7 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     let peer = |node| PeerStatus { node, ..PeerStatus::default() };
     node.context().published().awaited = [3, 1, 3].map(peer).into();
     let all = node.status_of_all(MINUTE).await;
-    assert!(all.iter().map(|it| it.node_id).eq([1, 2, 3]), "{all:?}");
+    assert!(all.iter().map(|status| status.node_id).eq([1, 2, 3]), "{all:?}");
     assert_eq!(begun.elapsed(), 3 * MINUTE);
     assert_eq!(node.take_snapshot(MINUTE / 600).await.err(), late(1));
     assert_eq!((node.leave().await, node.status().leaving), (Ok(None), true));
@@ -296,8 +296,8 @@ async fn a_stop_ends_leadership_and_every_wait() {
     let mut named = context.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
     (context.forwarded).named(context.forwarded.ticket(), named);
-    let [query, forward] =
-        [heard.clone(), heard].map(|heard| Forward::query(Vec::new(), MINUTE, move |it| drop(heard.send(it))));
+    let [query, forward] = [heard.clone(), heard]
+        .map(|heard| Forward::query(Vec::new(), MINUTE, move |outcome| drop(heard.send(outcome))));
     context.inbox.request(Request::Query(1, query));
     let from = context.me;
     (context.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);

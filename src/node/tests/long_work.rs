@@ -64,7 +64,7 @@ impl StateMachine for SlowDecode {
     fn decode(payload: &[u8]) -> Result<String, CommandError> {
         if payload.len() > 100 && DECODING.try_read().is_err() {
             let thread = std::thread::current();
-            assert!(thread.name().is_some_and(|it| it.ends_with("-decode")));
+            assert!(thread.name().is_some_and(|name| name.ends_with("-decode")));
             drop(DECODING.read());
         }
         Journal::decode(payload)

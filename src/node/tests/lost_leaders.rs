@@ -30,7 +30,7 @@ fn caller<T: 'static, E: Debug + 'static>(mut answer: oneshot::Receiver<Result<T
             Ok(Err(why)) => format!("{why:?}"),
             Err(none) => format!("{none:?}"),
         };
-        text.chars().take_while(|it| it.is_alphabetic()).collect()
+        text.chars().take_while(|letter| letter.is_alphabetic()).collect()
     })
 }
 
@@ -131,7 +131,7 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     }
     drivers.run(100 * MILLI, |_| false);
     assert_eq!(removal(), "Ok");
-    let last = answers.iter_mut().map(|it| it.try_recv().expect("answered")).collect::<Vec<_>>().pop();
+    let last = answers.iter_mut().map(|answer| answer.try_recv().expect("answered")).collect::<Vec<_>>().pop();
     assert!(matches!(last, Some(Err(ProposeError::NotLeader(_)))));
 }
 
@@ -245,7 +245,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
     let mut beyond: Vec<_> = answers.drain(most..).map(caller).collect();
     assert_eq!(outcomes(&mut beyond), "Overloaded Overloaded");
     let expired = Ok(Err(ProposeError::Deadline));
-    assert!(answers.iter_mut().all(|it| it.try_recv() == expired));
+    assert!(answers.iter_mut().all(|answer| answer.try_recv() == expired));
     let mut next = caller(ask(&drivers));
     drivers.run(20 * MILLI, |_| false);
     assert_eq!(next(), "Deadline", "there is room again");

@@ -171,9 +171,9 @@ fn with_moved_member() -> (Drivers, NodeId, NodeId) {
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader() == Some(leader)));
     drivers.run(SECOND, |_| false);
     // A network may keep only the last address that it is given for a node; this one checks that there is one.
-    update(&mut drivers, leader, member, |it| {
-        it.peer_address = "old:1".to_owned();
-        it.client_endpoint = "https://old:2".to_owned();
+    update(&mut drivers, leader, member, |info| {
+        info.peer_address = "old:1".to_owned();
+        info.client_endpoint = "https://old:2".to_owned();
     });
     drivers.crash(member, Crash::PowerCut);
     drivers.start(member);
@@ -202,7 +202,7 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
     let alternatives = |drivers: &Drivers| {
         let all = drivers.node(leader).alternatives.lock().expect("alternatives");
-        all.iter().map(|it| it.address.clone()).collect::<Vec<_>>()
+        all.iter().map(|alternative| alternative.address.clone()).collect::<Vec<_>>()
     };
     assert_eq!(alternatives(&drivers), [format!("node-{member}:1")]);
     find_moved(&drivers, member);
@@ -225,8 +225,8 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
 #[test]
 fn a_later_update_by_an_operator_stands() {
     let (mut drivers, leader, member) = with_moved_member();
-    update(&mut drivers, leader, member, |it| {
-        it.peer_address = "planned:1".to_owned();
+    update(&mut drivers, leader, member, |info| {
+        info.peer_address = "planned:1".to_owned();
     });
     find_moved(&drivers, member);
     drivers.run(20 * SECOND, |_| false);
@@ -263,8 +263,8 @@ fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
 fn a_member_that_stays_does_not_keep_another_from_moving() {
     let (mut drivers, leader, member) = with_moved_member();
     let stays = 2;
-    update(&mut drivers, leader, stays, |it| {
-        it.peer_address = "planned:1".to_owned();
+    update(&mut drivers, leader, stays, |info| {
+        info.peer_address = "planned:1".to_owned();
     });
     for _ in 0..12 {
         drivers.moved.lock().expect("moved").clear();
@@ -284,8 +284,8 @@ fn an_update_during_the_query_stands() {
     let asked = |drivers: &Drivers| drivers.moved.lock().expect("moved").is_empty();
     assert!(drivers.run(10 * SECOND, asked));
     drivers.node_mut(member).next_turn = drivers.now + SECOND / 10;
-    update(&mut drivers, leader, member, |it| {
-        it.client_endpoint = "https://planned:2".to_owned();
+    update(&mut drivers, leader, member, |info| {
+        info.client_endpoint = "https://planned:2".to_owned();
     });
     drivers.run(SECOND, |_| false);
     let stands = entry(&drivers, leader, member);
@@ -313,7 +313,8 @@ fn advice_disappears_once_followed() {
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let votes = |drivers: &Drivers| {
         let committed = drivers.node(wiped).context.published().committed.clone();
-        committed.is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).context.me))
+        committed
+            .is_some_and(|(_, members)| members.outgoing.is_empty() && members.is_voter(drivers.node(wiped).context.me))
     };
     assert!(drivers.run(5 * SECOND, votes), "it votes again");
     assert_eq!(drivers.node(wiped).context.published().findings.core_subject(), None);

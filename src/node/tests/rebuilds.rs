@@ -28,7 +28,7 @@ fn after_a_snapshot() -> Drivers {
     commit(&mut drivers, 1, "a");
     drivers.compact(&[1]);
     commit(&mut drivers, 1, "b");
-    assert!(drivers.run(SECOND, |it| { it.node(1).context.published().snapshot.is_some() }));
+    assert!(drivers.run(SECOND, |drivers| { drivers.node(1).context.published().snapshot.is_some() }));
     drivers
 }
 

@@ -36,7 +36,7 @@ fn each_published_value_has_its_own_metric_and_field() {
     let gauges = "is_leader 0, leader 2, term 3, last_index 90, durable_index 80, commit_index 70, \
         applied_index 60, apply_lag 10, log_start_index 20, snapshot_index 30, configuration_index 40, \
         proposals_queue_limit 8, uncommitted_limit_bytes 9, log_disk_free_bytes 11, log_disk_size_bytes 12";
-    for (name, value) in gauges.split(", ").filter_map(|it| it.split_once(' ')) {
+    for (name, value) in gauges.split(", ").filter_map(|gauge| gauge.split_once(' ')) {
         assert_eq!(figures.gauge(name, 1).to_string(), value, "{name}");
     }
     let counters = ["s_taken", "s_installed", "_chunks_sent"];
@@ -45,12 +45,12 @@ fn each_published_value_has_its_own_metric_and_field() {
     *context.published() = published;
     context.set_commit(70);
     context.publish_applied(60, 13_000);
-    let it = context.status_proto(None);
-    let terms = [it.leader_id, it.term, it.last_term, it.log_time_ms];
+    let status = context.status_proto(None);
+    let terms = [status.leader_id, status.term, status.last_term, status.log_time_ms];
     assert_eq!(terms, [2, 3, 4, 13]);
-    let indexes = [it.last_index, it.durable_index, it.commit_index, it.applied_index];
+    let indexes = [status.last_index, status.durable_index, status.commit_index, status.applied_index];
     assert_eq!(indexes, [90, 80, 70, 60]);
-    assert_eq!([it.log_start_index, it.snapshot_index], [20, 30]);
+    assert_eq!([status.log_start_index, status.snapshot_index], [20, 30]);
 }
 
 #[test]

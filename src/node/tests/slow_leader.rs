@@ -203,7 +203,7 @@ fn a_pause_is_no_stall_of_the_disk_and_hides_none() {
 fn a_preferred_voter_that_imports_gets_the_lead_afterwards() {
     let (mut drivers, _, importer) = with_importer(true);
     drivers.node_mut(importer).next_work = 0;
-    assert!(drivers.run(4 * SECOND, |it| it.leader() == Some(importer)));
+    assert!(drivers.run(4 * SECOND, |drivers| drivers.leader() == Some(importer)));
 }
 
 #[test]

@@ -82,18 +82,18 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
         (9, 47_000, 0, &[5, 9, 13]),
         (3, 0, 2, &[3, 6, 13]),
     ] {
-        let (mut drivers, node) = led_with(&[1], |it| {
-            (it.every_entries, it.every_bytes) = (entries, bytes);
-            (it.times_last, it.keep_tail_entries) = (times_last, 2);
+        let (mut drivers, node) = led_with(&[1], |options| {
+            (options.every_entries, options.every_bytes) = (entries, bytes);
+            (options.times_last, options.keep_tail_entries) = (times_last, 2);
         });
         drivers.run(SECOND, |_| false);
         assert_eq!(drivers.snapshots_during(node, 14, 10_000), expected);
         let start = expected.last().map_or(0, |last| last - 2);
         assert_eq!(drivers.log_start(node), start);
     }
-    let (mut drivers, node) = led_with(&[1], |it| {
-        (it.every_entries, it.times_last) = (6, 0);
-        (it.keep_tail_entries, it.keep_tail_bytes) = (5, 150_000);
+    let (mut drivers, node) = led_with(&[1], |options| {
+        (options.every_entries, options.times_last) = (6, 0);
+        (options.keep_tail_entries, options.keep_tail_bytes) = (5, 150_000);
     });
     assert_eq!(drivers.snapshots_during(node, 4, 70_000), [6]);
     assert_eq!(drivers.log_start(node), 4, "two commands fit the tail");
@@ -105,7 +105,7 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
 #[test]
 fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once() {
     const COMMAND: usize = 128 << 10;
-    let (mut drivers, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (0, 1));
+    let (mut drivers, leader) = led_with(&ALL, |options| (options.every_entries, options.times_last) = (0, 1));
     let newest = |drivers: &Drivers| ALL.map(|node| drivers.node(node).context.published().snapshot);
     for _ in 0..8 {
         commit(&mut drivers, leader, &"x".repeat(8 * COMMAND));
@@ -129,7 +129,7 @@ fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once()
 
 #[test]
 fn the_files_that_a_snapshot_frees_stay_although_the_log_is_quiet() {
-    let (mut drivers, node) = led_with(&[1], |it| it.keep_tail_entries = 0);
+    let (mut drivers, node) = led_with(&[1], |options| options.keep_tail_entries = 0);
     let free_files = |drivers: &Drivers| {
         let names = drivers.disks[0].list().expect("names");
         names.iter().filter(|name| name.starts_with("pool-")).count()
@@ -173,7 +173,7 @@ fn small_commands_count_with_the_space_that_they_take() {
 
 #[test]
 fn padding_alone_causes_no_snapshot_while_the_log_is_small() {
-    let (mut drivers, node) = led_with(&[1], |it| it.every_entries = 3);
+    let (mut drivers, node) = led_with(&[1], |options| options.every_entries = 3);
     assert_eq!(drivers.snapshots_during(node, 1, 1_000), [3]);
     assert_eq!(drivers.snapshots_during(node, 9, 1), [0; 0]);
 }
@@ -181,7 +181,7 @@ fn padding_alone_causes_no_snapshot_while_the_log_is_small() {
 /// The bytes of the entries trigger a compaction, however few they are.
 #[test]
 fn a_few_large_entries_are_compacted() {
-    let (mut drivers, node) = led_with(&[1], |it| it.keep_tail_bytes = 1 << 20);
+    let (mut drivers, node) = led_with(&[1], |options| options.keep_tail_bytes = 1 << 20);
     drivers.snapshots_during(node, 5, 1_800_000);
     drivers.request_snapshot(node);
     assert_eq!(drivers.log_start(node), 7);
@@ -189,7 +189,7 @@ fn a_few_large_entries_are_compacted() {
 
 #[test]
 fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
-    let (mut drivers, node) = led_with(&[1], |it| it.every_entries = 3);
+    let (mut drivers, node) = led_with(&[1], |options| options.every_entries = 3);
     let mut events = drivers.node(node).context.events.listen();
     for requested in [false, true] {
         drivers.node_mut(node).writing_fails = true;
@@ -212,7 +212,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
 
 #[test]
 fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
-    let (mut drivers, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
+    let (mut drivers, leader) = led_with(&ALL, |options| options.keep_for_peers_entries = 100);
     let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let held = drivers.node(away).context.applied_index();
     drivers.hub.isolate(away, true);
@@ -230,9 +230,9 @@ fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
 #[test]
 fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     const COMMAND: usize = 70_000;
-    let (mut drivers, leader) = led_with(&ALL, |it| {
-        (it.every_bytes, it.times_last) = (2 * COMMAND as u64, 1);
-        (it.keep_tail_bytes, it.keep_for_peers_entries) = (0, 1000);
+    let (mut drivers, leader) = led_with(&ALL, |options| {
+        (options.every_bytes, options.times_last) = (2 * COMMAND as u64, 1);
+        (options.keep_tail_bytes, options.keep_for_peers_entries) = (0, 1000);
     });
     let slow = leader % 3 + 1;
     drivers.run(SECOND, |_| false);
@@ -265,9 +265,9 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
     use Trouble::{FileDamaged, FileLost, Nothing, Reconnect};
     let figures = Figures::default();
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, || {
-        led_with(&ALL, |it| {
-            (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
-            (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
+        led_with(&ALL, |options| {
+            (options.chunk_bytes, options.send_bytes_per_second) = (512, 512 * 50);
+            (options.every_entries, options.every_bytes, options.times_last) = (2, 0, 0);
         })
     });
     let away = leader % 3 + 1;
@@ -315,7 +315,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
 
 #[test]
 fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
-    let (mut drivers, leader) = led_with(&ALL, |it| it.chunk_bytes = 512);
+    let (mut drivers, leader) = led_with(&ALL, |options| options.chunk_bytes = 512);
     let away = leader % 3 + 1;
     drivers.hub.isolate(away, true);
     drivers.snapshots_during(leader, 4, 20_000);
@@ -331,9 +331,9 @@ fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
 
 #[test]
 fn transfers_to_two_peers_share_the_rate() {
-    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
-        (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
-        (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
+    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |options| {
+        (options.chunk_bytes, options.send_bytes_per_second) = (512, 512 * 50);
+        (options.every_entries, options.every_bytes, options.times_last) = (2, 0, 0);
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
     away.iter().for_each(|node| drivers.hub.isolate(*node, true));
@@ -356,9 +356,9 @@ fn transfers_to_two_peers_share_the_rate() {
 /// The second receiver begins later, so the file is still needed when the first has it.
 #[test]
 fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
-    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
-        (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 10);
-        it.keep_for_peers_entries = 2;
+    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |options| {
+        (options.chunk_bytes, options.send_bytes_per_second) = (512, 512 * 10);
+        options.keep_for_peers_entries = 2;
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
     away.iter().for_each(|node| drivers.hub.isolate(*node, true));
@@ -483,7 +483,7 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
 /// The first offer is lost if that connection has to be dialled.
 #[test]
 fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
-    let (mut drivers, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (2, 0));
+    let (mut drivers, leader) = led_with(&ALL, |options| (options.every_entries, options.times_last) = (2, 0));
     let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     drivers.hub.isolate(away, true);
     drivers.snapshots_during(leader, 2, 1);

@@ -29,7 +29,7 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
     drivers.node_mut(leader).upgrade((1, READ_LEVEL + 1));
     let raised = |drivers: &Drivers| {
         let committed = drivers.node(leader).context.published().committed.clone();
-        committed.is_some_and(|(_, it)| it.feature_level == READ_LEVEL + 1)
+        committed.is_some_and(|(_, configuration)| configuration.feature_level == READ_LEVEL + 1)
     };
     assert!(drivers.run(2 * SECOND, raised), "all members know the level");
     let told = drivers.node(leader).told.lock().expect("told").clone();
@@ -114,7 +114,7 @@ fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
     for version in [1, 2] {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Ahead>(None, &version).expect("encoded");
-        let mut forward = Forward::query(payload, Duration::from_secs(1), |it| drop(reply.send(it)));
+        let mut forward = Forward::query(payload, Duration::from_secs(1), |outcome| drop(reply.send(outcome)));
         forward.kind = EntryKind::Command;
         deliver(&mut drivers, from, leader, forward);
         let refused = matches!(answer.try_recv(), Ok(Ok(ForwardOutcome::Invalid { .. })));

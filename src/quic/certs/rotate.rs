@@ -253,15 +253,15 @@ mod tests {
         for _ in 0..2 {
             rotate(&dir, RotationStep::Trust, LEAF_DAYS).expect("trusted");
             let issued = rotate(&dir, RotationStep::Issue, LEAF_DAYS).expect("issued");
-            let mut names: Vec<_> = issued.iter().filter_map(|it| it.strip_prefix(&dir).ok()).collect();
-            names.retain(|name| name.extension().is_some_and(|it| it == "pem"));
+            let mut names: Vec<_> = issued.iter().filter_map(|path| path.strip_prefix(&dir).ok()).collect();
+            names.retain(|name| name.extension().is_some_and(|extension| extension == "pem"));
             names.sort();
             let wanted = ["clients/back.pem", "clients/operator.pem", "node-1/edge.pem", "node-1/peer.pem"];
             assert_eq!(names, wanted.map(Path::new));
             rotate(&dir, RotationStep::Retire, LEAF_DAYS).expect("retired");
         }
         let all = show(&dir).expect("readable");
-        let trusted = |name: &str| all.iter().any(|it| it.file == Path::new(name) && it.trusted);
+        let trusted = |name: &str| all.iter().any(|info| info.file == Path::new(name) && info.trusted);
         assert!(trusted("clients/back.pem") && !trusted("clients/gone.pem"));
     }
 }

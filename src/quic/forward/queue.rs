@@ -500,7 +500,7 @@ mod tests {
     }
 
     fn is_full<'a>(held: impl Iterator<Item = &'a Proposal>, len: usize, most: usize) -> bool {
-        let (count, bytes) = held.fold((0, len), |(count, sum), it| (count + 1, sum + it.len));
+        let (count, bytes) = held.fold((0, len), |(count, sum), proposal| (count + 1, sum + proposal.len));
         count >= most || (count > 0 && bytes > FORWARD_BYTES)
     }
 
@@ -554,23 +554,25 @@ mod tests {
             assert_eq!(taken, id < self.ids, "only what was sent has an answer");
             self.used |= taken;
             let sent = self.sent.remove(&id);
-            self.due.extend(sent.map(|it| (it.number, Ok(outcome))));
+            self.due.extend(sent.map(|proposal| (proposal.number, Ok(outcome))));
         }
 
         /// Removes the proposals that end, and notes their answers.
         fn end(&mut self, ends: impl Fn(&Proposal) -> bool, unsent: &Forwarded) {
-            let waiting = self.waiting.iter().map(|it| (it, unsent.clone()));
-            let ended = waiting.chain(self.sent.values().map(|it| (it, UNKNOWN))).filter(|(it, _)| ends(it));
-            self.due.extend(ended.map(|(it, told)| (it.number, told)));
-            self.waiting.retain(|it| !ends(it));
-            self.sent.retain(|_, it| !ends(it));
+            let waiting = self.waiting.iter().map(|proposal| (proposal, unsent.clone()));
+            let ended = waiting
+                .chain(self.sent.values().map(|proposal| (proposal, UNKNOWN)))
+                .filter(|(proposal, _)| ends(proposal));
+            self.due.extend(ended.map(|(proposal, told)| (proposal.number, told)));
+            self.waiting.retain(|proposal| !ends(proposal));
+            self.sent.retain(|_, proposal| !ends(proposal));
         }
 
         fn expire(&mut self, now: Instant) {
-            self.end(|it| it.deadline <= now, &Ok(ForwardOutcome::Deadline));
+            self.end(|proposal| proposal.deadline <= now, &Ok(ForwardOutcome::Deadline));
             let mut state = lock(&self.real.state);
             tell(state.expire(now));
-            assert_eq!(state.next_deadline, self.all().map(|it| it.deadline).min());
+            assert_eq!(state.next_deadline, self.all().map(|proposal| proposal.deadline).min());
         }
 
         /// Whether the connection closes as idle.
@@ -597,7 +599,7 @@ mod tests {
                 41..=55 => model.answer(model.ids.saturating_sub(random.up_to(3))),
                 56..=62 => {
                     let one = model.all().nth(random.up_to(2) as usize);
-                    let at = one.map_or_else(Instant::now, |it| it.deadline);
+                    let at = one.map_or_else(Instant::now, |proposal| proposal.deadline);
                     model.expire(at - FORWARD_GRACE * random.up_to(1) as u32);
                 }
                 63..=67 => {
@@ -623,13 +625,13 @@ mod tests {
             }
             let got: BTreeMap<_, _> = answers.try_iter().collect();
             assert_eq!(got, model.due.drain(..).collect(), "step {step}");
-            let bytes: usize = model.all().map(|it| it.len).sum();
-            let sent: usize = model.sent.values().map(|it| it.len).sum();
+            let bytes: usize = model.all().map(|proposal| proposal.len).sum();
+            let sent: usize = model.sent.values().map(|proposal| proposal.len).sum();
             let recount = (bytes, model.all().count() + bytes + sent, model.wanted);
             let real = &model.real;
             assert_eq!((real.queued(), real.held(), real.wanted()), recount);
             let wakes = lock(&real.state).next_deadline;
-            let in_time = |it: &Proposal| wakes.is_some_and(|at| at <= it.deadline);
+            let in_time = |proposal: &Proposal| wakes.is_some_and(|at| at <= proposal.deadline);
             assert!(model.all().all(in_time), "step {step}");
         }
         model.real.end();

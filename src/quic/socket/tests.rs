@@ -34,7 +34,7 @@ impl Recorder {
 
     /// The number of datagrams in each call since this was last asked.
     fn calls(&self) -> Vec<usize> {
-        lock(&self.0).calls.drain(..).map(|it| it.len()).collect()
+        lock(&self.0).calls.drain(..).map(|call| call.len()).collect()
     }
 
     fn set_full(&self, full: bool) {
@@ -91,7 +91,7 @@ impl AsyncUdpSocket for Recorder {
 
 fn datagrams(of: &Transmit<'_>) -> Vec<Datagram> {
     let parts = of.contents.chunks(of.segment_size.unwrap_or(usize::MAX));
-    parts.map(|it| (of.destination, of.ecn, it.to_vec())).collect()
+    parts.map(|part| (of.destination, of.ecn, part.to_vec())).collect()
 }
 
 fn batch(port: u16, segment: usize, contents: &[u8]) -> Transmit<'_> {
@@ -197,7 +197,7 @@ async fn accepted_datagrams_leave_unchanged_and_in_order_although_the_socket_fil
     recorder.set_full(false);
     turns(3).await;
     let mut sent = lock(&recorder.0).calls.concat();
-    sent.sort_by_key(|it| it.0);
-    accepted.sort_by_key(|it| it.0);
+    sent.sort_by_key(|datagram| datagram.0);
+    accepted.sort_by_key(|datagram| datagram.0);
     assert!(sent.len() > 10_000 && sent == accepted);
 }

@@ -74,7 +74,7 @@ impl LocalNode {
         options.facts.genesis = Incarnation([7; 16]);
         options.strict_expiry = true;
         let (sender, events) = unbounded_channel();
-        let sink = move |batch: &mut Vec<NetworkEvent>| batch.drain(..).for_each(|it| drop(sender.send(it)));
+        let sink = move |batch: &mut Vec<NetworkEvent>| batch.drain(..).for_each(|event| drop(sender.send(event)));
         let shared = Shared::new(&options, Default::default(), Arc::new(sink));
         let endpoint = new_endpoint(&options, Default::default(), net.socket(at(1)), None).expect("an endpoint");
         let peer = shared.peer(2);
@@ -231,18 +231,18 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
     type Change = fn(&mut Hello);
     const OTHER: Incarnation = Incarnation([9; 16]);
     let cases: [(Change, CloseCode); 12] = [
-        (|it| it.facts.meta_seq -= 1, CloseCode::RolledBack),
-        (|it| it.proto_min -= 1, CloseCode::BadHello),
-        (|it| it.proto_max += 1, CloseCode::BadHello),
-        (|it| (it.proto_min, it.proto_max) = (8, 9), CloseCode::NoCommonVersion),
-        (|it| it.class = LinkClass::Bulk, CloseCode::BadHello),
-        (|it| it.cluster = ClusterId([9; 16]), CloseCode::WrongCluster),
-        (|it| it.facts.genesis = OTHER, CloseCode::WrongCluster),
-        (|it| it.node = 3, CloseCode::HelloMismatch),
-        (|it| it.incarnation = OTHER, CloseCode::WrongDestination),
-        (|it| it.to_node = 3, CloseCode::WrongDestination),
-        (|it| it.to_incarnation = OTHER, CloseCode::WrongDestination),
-        (|it| it.facts.needs_level = 99, CloseCode::FeatureLevel),
+        (|hello| hello.facts.meta_seq -= 1, CloseCode::RolledBack),
+        (|hello| hello.proto_min -= 1, CloseCode::BadHello),
+        (|hello| hello.proto_max += 1, CloseCode::BadHello),
+        (|hello| (hello.proto_min, hello.proto_max) = (8, 9), CloseCode::NoCommonVersion),
+        (|hello| hello.class = LinkClass::Bulk, CloseCode::BadHello),
+        (|hello| hello.cluster = ClusterId([9; 16]), CloseCode::WrongCluster),
+        (|hello| hello.facts.genesis = OTHER, CloseCode::WrongCluster),
+        (|hello| hello.node = 3, CloseCode::HelloMismatch),
+        (|hello| hello.incarnation = OTHER, CloseCode::WrongDestination),
+        (|hello| hello.to_node = 3, CloseCode::WrongDestination),
+        (|hello| hello.to_incarnation = OTHER, CloseCode::WrongDestination),
+        (|hello| hello.facts.needs_level = 99, CloseCode::FeatureLevel),
     ];
     let local = LocalNode::new();
     let (two, class) = (local.listen(2), LinkClass::Control);
@@ -354,7 +354,7 @@ async fn a_peer_has_moved_to_its_advertised_address_until_the_old_one_answers() 
         let new = local.listen(3);
         local.dial(LinkClass::Control, 2);
         let mut call = Call::next(&new).await;
-        let advertise = |it: &mut Hello| it.facts.peer_address = at(advertised).to_string();
+        let advertise = |hello: &mut Hello| hello.facts.peer_address = at(advertised).to_string();
         local.answer(&mut call, advertise).await;
         assert!(!moved(), "the old address is still being asked");
         sleep(HELLO_TIMEOUT).await;
@@ -551,7 +551,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
         calls.push(call);
     }
     let links = local.shared.peer_transport(2).links;
-    let listed: Vec<_> = links.iter().map(|it| (it.class, it.dialled)).collect();
+    let listed: Vec<_> = links.iter().map(|link| (link.class, link.dialled)).collect();
     let (control, data) = (LinkClass::Control, LinkClass::Data);
     assert_eq!(listed, [(control, true), (data, true), (data, false)]);
     calls[1].streams.0.write_all(&[0xff; 64]).await.expect("sent");

@@ -26,7 +26,7 @@ fn corpus() -> Vec<Vec<u8>> {
         [&[which, 0][..], bytes].concat()
     });
     let plain: Vec<_> = messages.chain(forwards).collect();
-    let compressed = plain.iter().filter_map(|it| compressed(it));
+    let compressed = plain.iter().filter_map(|input| compressed(input));
     compressed.chain(plain.clone()).collect()
 }
 
