@@ -12,7 +12,7 @@ use crate::types::{EntryKind, LogIndex, NodeId, Term};
 /// entered the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ForwardOutcome {
-    /// It was applied.
+    /// The proposal was applied.
     Applied {
         /// The index of the command's entry.
         index: LogIndex,
@@ -42,7 +42,7 @@ pub enum ForwardOutcome {
         /// Why the field is invalid.
         why: String,
     },
-    /// It entered the log, and its outcome is unknown.
+    /// The proposal entered the log, and its outcome is unknown.
     Unknown {
         /// The index of the entry, or 0 if that is unknown too.
         index: LogIndex,
@@ -69,7 +69,7 @@ pub enum ForwardOutcome {
         /// How many numbers it accepts from there on.
         window: u64,
     },
-    /// It was applied, and its response is not available.
+    /// The proposal was applied, and its response is not available.
     AnswerNotKept,
     /// An earlier proposal of its stream did not enter the log, or was lost on the way.
     Overtaking,
@@ -85,8 +85,8 @@ pub type Forwarded = Result<ForwardOutcome, Unsent>;
 /// Receives the answer to a [`Forward`]. If it is dropped without one, the outcome is unknown.
 pub struct ForwardReply(Option<Callback>);
 
-/// It has room for the callbacks of forwarded commands, which therefore need no allocation. It is called only once, but
-/// a `SmallBox` cannot call an `FnOnce`.
+/// A box with room for the callbacks of forwarded commands, which therefore need no allocation. A callback is called
+/// only once, but a `SmallBox` cannot call an `FnOnce`.
 type Callback = SmallBox<dyn FnMut(Forwarded) + Send, [usize; 5]>;
 
 // The callback is never pinned.
@@ -157,7 +157,7 @@ pub struct Forward {
     pub patience: Duration,
     /// The position of the proposal in its sequence, if it must not overtake others.
     pub line: Option<InLine>,
-    /// It waits for room instead of being refused; the sender limits how many do.
+    /// Whether the proposal waits for room instead of being refused; the sender limits how many do.
     pub waits: bool,
     /// Receives the answer.
     pub reply: ForwardReply,

@@ -39,7 +39,7 @@ const BATCH_TIME: Duration = Duration::from_millis(1);
 const LARGEST_WINDOW: u64 = 8 << 20;
 /// The round trips in which a reduction has to show its effect.
 const TRIAL_LENGTH: u32 = 2;
-/// It has an effect if the round trip falls by this fraction.
+/// A reduction has an effect if the round trip falls by this fraction.
 const LEAST_EFFECT: u32 = 64;
 /// This many reductions with an effect are no chance, even on a busy host.
 const PROOF: u32 = 8;

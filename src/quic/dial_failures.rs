@@ -27,7 +27,7 @@ impl DialFailures {
     /// that doubles. The first failure has no delay, so that a restarted peer is found at once.
     pub(super) fn after(&mut self, reason: &Reason, up_to: impl FnOnce(u64) -> u64) -> Duration {
         let redial = match reason {
-            // That node may start again with an empty directory, and listens only briefly before it founds a cluster.
+            // The peer may start again with an empty directory, and listens only briefly before it founds a cluster.
             Reason::Theirs(CloseCode::WrongDestination) => Redial::Slow(BACKOFF_MAX),
             Reason::Ours(code, _) | Reason::Theirs(code) => code.redial(),
             Reason::TheirsUnknown(_) | Reason::Certificate(..) | Reason::OwnCertificate(..) | Reason::Tls(_) => {

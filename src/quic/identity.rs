@@ -84,13 +84,13 @@ pub enum IdentityError {
     /// The DNS name does not match the URI name.
     #[error("the certificate's URI and DNS names disagree")]
     DnsDiffers,
-    /// It belongs to another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the certificate belongs to cluster {0}")]
     OtherCluster(ClusterId),
-    /// It is not a peer's.
+    /// The certificate is not a peer's.
     #[error("the certificate is not a peer's")]
     NotPeer,
-    /// It belongs to another node.
+    /// The certificate belongs to another node.
     #[error("the certificate is that of node {0}")]
     OtherNode(NodeId),
 }

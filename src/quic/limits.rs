@@ -114,7 +114,7 @@ const ANSWER_WINDOW: u32 = RESPONSE_BYTES as u32;
 pub(super) const FORWARDS: usize = crate::config::limits::MAX_FORWARDS;
 /// Unanswered proposals forwarded to one peer. The sender holds more back; the leader does not read them.
 pub(super) const FORWARDS_IN_FLIGHT: usize = crate::config::limits::MAX_FORWARDS_IN_FLIGHT;
-/// Their bytes; a single proposal may be larger.
+/// The bytes of the unanswered proposals forwarded to one peer; a single proposal may be larger.
 pub(super) const FORWARD_BYTES: usize = crate::config::limits::MAX_FORWARD_BYTES;
 /// Unsent responses to one peer, bytes; a single response may be larger.
 pub(super) const RESPONSE_BYTES: usize = crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;

@@ -16,7 +16,7 @@ use crate::wire::{CloseCode, HelloError, Malformed};
 
 /// The shortest time between two log lines for the same reason and peer.
 const QUIET: Duration = Duration::from_secs(10);
-/// That time doubles up to this while the refusals go on.
+/// The time between such lines doubles up to this while the refusals go on.
 const LONGEST_QUIET: Duration = Duration::from_secs(300);
 /// A refusal that follows the last one after this time begins a new incident. A refused peer dials again much sooner.
 const CALM: Duration = Duration::from_secs(120);
@@ -51,7 +51,7 @@ impl fmt::Display for Remote {
 pub(super) enum Flaw {
     /// No trusted CA has issued it.
     Issuer,
-    /// It has expired, or is not valid yet.
+    /// The certificate has expired, or is not valid yet.
     Dates,
     Other,
 }

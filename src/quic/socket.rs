@@ -30,7 +30,7 @@ pub(super) struct BatchSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     /// One for each runtime: a joiner is locked during its system calls, and waits for the tasks of its own thread.
     joiners: Vec<(runtime::Id, Arc<Joiner>)>,
-    /// They keep the socket open, and are aborted when this is dropped.
+    /// The flushing tasks keep the socket open, and are aborted when this set is dropped.
     _flushers: JoinSet<()>,
     /// Datagrams that one receive buffer must be able to hold.
     receive_segments: usize,
@@ -69,7 +69,7 @@ impl BatchSocket {
         })
     }
 
-    /// That of the calling thread.
+    /// The joiner of the calling thread's runtime.
     fn joiner(&self) -> Option<&Joiner> {
         let current = Handle::try_current().ok()?.id();
         self.joiners.iter().find(|(id, _)| *id == current).map(|(_, joiner)| &**joiner)

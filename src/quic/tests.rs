@@ -432,7 +432,7 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
     }
 }
 
-/// Its task may be dropped before it notices the end: a transport does not wait long for its tasks.
+/// A connection's task may be dropped before it notices the end: a transport does not wait long for its tasks.
 #[test]
 fn nothing_of_a_connection_stays_registered() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");

@@ -157,7 +157,7 @@ impl RaftTransport {
         let accepting = threads.accepting();
         let mut tasks = JoinSet::new();
         accepting.spawn(watched(Arc::clone(&shared), service.run()));
-        // It locks every connection, so it must not hold up a leader's heartbeats on the first thread.
+        // The periodic work locks every connection, so it must not hold up a leader's heartbeats on the first thread.
         let periodic = periodic_work(Arc::clone(&shared));
         tasks.spawn_on(watched(Arc::clone(&shared), periodic), accepting);
         let (stop, stopped) = oneshot::channel();

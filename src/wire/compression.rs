@@ -46,7 +46,7 @@ pub(crate) struct Compressor {
 struct Block {
     entries: u64,
     plain_len: usize,
-    /// Its lengths and its LZ4 data, or only its lengths if it does not shrink.
+    /// The block's lengths and its LZ4 data, or only its lengths if it does not shrink.
     encoded: Bytes,
 }
 

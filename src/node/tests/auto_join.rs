@@ -44,7 +44,7 @@ fn told(events: &mut NodeEvents) -> Vec<NodeEvent> {
     told
 }
 
-/// Its power goes, and it comes back with an empty disk.
+/// Cuts the power of `node`, which comes back with an empty disk.
 fn wipe(drivers: &mut Drivers, node: NodeId) {
     drivers.crash(node, Crash::PowerCut);
     drivers.disks[node as usize - 1] = MemoryDisk::new();

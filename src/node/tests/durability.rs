@@ -337,7 +337,7 @@ fn a_proposal_without_room_expires_and_is_not_applied() {
     let (mut drivers, leader) = led();
     drivers.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
-    // Their deadline comes before the leader takes its disk to hang.
+    // The proposals' deadline comes before the leader takes its disk to hang.
     let propose = |_| {
         let (reply, answer) = oneshot::channel();
         drivers.propose_with(leader, &large, reply, SECOND);

@@ -55,7 +55,7 @@ fn a_member_with_a_higher_limit_stops_no_other() {
 
     drivers.transfer(leader, Some(other));
     drivers.pass(SECOND);
-    // These cross the end of a segment.
+    // These commands cross the end of a segment.
     for _ in 0..12 {
         drivers.command(other, &command).expect("the followers store it");
     }

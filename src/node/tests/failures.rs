@@ -184,7 +184,7 @@ impl Alone {
         Self { context: Arc::new(context), answers: Vec::new() }
     }
 
-    /// These commands as entries from `first` on, with a caller for each.
+    /// A job with `commands` as entries from `first` on, with a caller for each.
     fn job(&mut self, first: LogIndex, commands: &[&str]) -> ApplyJob {
         let (replies, answers): (Vec<_>, Vec<_>) = commands.iter().map(|_| oneshot::channel()).unzip();
         self.answers.extend(answers);
@@ -412,7 +412,7 @@ fn reported(context: &NodeContext) -> Option<String> {
     None
 }
 
-/// That includes the proposals behind the entry at which the state machine panics.
+/// The proposals behind the entry at which the state machine panics are answered too.
 #[test]
 fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
     let reason = "the state machine cannot apply entry 2: it panicked: ";

@@ -70,7 +70,7 @@ fn started() -> (Drivers, NodeId, NodeId) {
     let mut drivers = Drivers::new(3, SyncPolicy::default());
     let leader = drivers.leader_soon();
     let follower = drivers.follower_of(leader);
-    // It learns the leader.
+    // The follower learns the leader.
     drivers.run(SECOND, |drivers| drivers.node(follower).context.published().leader == Some(leader));
     (drivers, leader, follower)
 }
@@ -135,7 +135,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     let (mut drivers, leader, follower) = started();
     let mut before = drivers.ask(follower, "before");
     assert_eq!(drivers.settle(&mut before), Ok(1));
-    // It gets as far as the leader's log, and no further.
+    // The next proposal gets as far as the leader's log, and no further.
     drivers.node_mut(leader).disk_stalls = true;
     for other in (1..=3).filter(|node| *node != leader) {
         drivers.node_mut(other).disk_stalls = true;

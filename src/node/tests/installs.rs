@@ -24,7 +24,7 @@ impl Drivers {
         node.driver.core().log_start().index == node.context.applied_index()
     }
 
-    /// These nodes take a snapshot and drop what it covers.
+    /// Has `nodes` take a snapshot and drop what it covers.
     pub(super) fn compact(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             let context = &self.node(*node).context;
@@ -77,7 +77,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     }
 }
 
-/// Its log cannot be opened without the newer one.
+/// The node's log cannot be opened without the installed snapshot, which is the newer one.
 #[test]
 fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     let (mut drivers, leader) = led();

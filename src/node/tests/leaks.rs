@@ -46,7 +46,7 @@ enum End {
     Answered,
     /// The asker is gone, then they are back.
     AskerGone,
-    /// They are back after it was given up.
+    /// The followers are back after the request was given up.
     Deadline,
     /// The leader is cut off instead, and another leads.
     LeaderLost,

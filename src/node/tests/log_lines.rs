@@ -177,7 +177,7 @@ fn a_node_that_was_paused_says_so_and_blames_no_peer() {
         let logged = Logged::at(LevelFilter::INFO);
         let paused = if leads { leader } else { leader % 3 + 1 };
         drivers.node_mut(paused).next_turn = drivers.now + 5 * SECOND;
-        // Its connections time out, and take a moment to return.
+        // The paused node's connections time out, and take a moment to return.
         drivers.hub.isolate(paused, true);
         wait(&mut drivers, 7 * SECOND);
         drivers.hub.isolate(paused, false);

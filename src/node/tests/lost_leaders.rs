@@ -283,7 +283,7 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
     }
 }
 
-/// It still takes itself for the leader as it wakes, and its successor answers its reads.
+/// The paused node still takes itself for the leader as it wakes, and its successor answers its reads.
 #[tokio::test(start_paused = true)]
 async fn a_paused_leader_that_wakes_after_an_election_is_not_confirmed() {
     let (mut drivers, former) = led();

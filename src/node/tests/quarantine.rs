@@ -86,7 +86,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
         assert_eq!(drivers.node(node).context.published().stopped_at, Some(index));
     }
 
-    // They keep a leader, which serves nothing.
+    // The stopped nodes keep a leader, which serves nothing.
     let (mut drivers, leader) = with_leader(drivers);
     let mut refused = drivers.propose(leader, "b");
     let refused = outcome(&mut drivers, &mut refused);

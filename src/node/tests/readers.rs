@@ -77,7 +77,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// It has seen that a copy takes `cost`, from the one that keeps its initial state.
+    /// A fixture that has seen that a copy takes `cost`, from the one that keeps its initial state.
     fn taught(cost: Duration) -> Self {
         COST.set(cost);
         let mut fixture = Self::restored(0, 0);
@@ -86,7 +86,7 @@ impl Fixture {
         fixture
     }
 
-    /// It starts from a snapshot of `bytes` at entry `index`, and has timed no copy.
+    /// A fixture that starts from a snapshot of `bytes` at entry `index`, and has timed no copy.
     fn restored(index: u64, bytes: u64) -> Self {
         let me = ReplicaId::default();
         let at = ([127, 0, 0, 1], 1);

@@ -28,7 +28,7 @@ struct Item {
     tags: HashSet<u8>,
 }
 
-/// It is correct until a command brings one of its mistakes out.
+/// A state machine that is correct until a command brings one of its mistakes out.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Shop {
     items: HashMap<u8, Item>,

@@ -33,7 +33,7 @@ const CLOCK_STEP_S: u64 = 60;
 /// Why a transport refused new credentials; the old ones stay in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReloadError {
-    /// They belong to another node or cluster.
+    /// The credentials belong to another node or cluster.
     #[error(
         "the certificate is that of node {node} of cluster {cluster}, this is node {me}; the old \
          one stays in force. Use this node's own peer.pem"
@@ -194,8 +194,8 @@ impl Shared {
             match self.judge(&link, true) {
                 Ok(()) => {}
                 Err(expired) if self.judge(&link, false).is_ok() => self.disconnect(&link, &expired),
-                // Those of a retired CA wait for their turn, as do those that are backdated to before
-                // their intermediate.
+                // Connections with a certificate of a retired CA wait for their turn, as do those whose certificate
+                // is backdated to before its intermediate.
                 Err(_) => self.untrusted.notify_one(),
             }
         }

@@ -226,7 +226,7 @@ impl ClusterCa {
 impl Credentials {
     /// Issues the credentials of `node` in the cluster named `cluster`, with a new random key.
     ///
-    /// They keep the secret, so that a running node can issue them again if its clock was wrong at this call.
+    /// The credentials keep the secret, so a running node can issue them again if its clock was wrong at this call.
     ///
     /// ```
     /// use conveyor_raft::quic::{Credentials, Secret};

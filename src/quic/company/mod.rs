@@ -1,6 +1,6 @@
 //! Certificates from the CA of a company, such as those of cert-manager, Vault or SPIRE.
 //!
-//! That CA also signs certificates for strangers, with any name. So a node has up to two trusts, which never mix:
+//! Such a CA also signs certificates for strangers, with any name. So a node has up to two trusts, which never mix:
 //!
 //! | trust | CAs | the name that counts |
 //! |---|---|---|

@@ -113,7 +113,7 @@ pub(crate) fn names_in(leaf: &CertificateDer<'_>) -> Vec<StatedName> {
 /// `shop-{ordinal}.shop.prod.svc`. **Without a placeholder, each holder of the name can act as any node.**
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerName {
-    /// It includes the placeholder.
+    /// The name with the placeholder still in it.
     pattern: StatedName,
     placeholder: Option<(&'static str, u64)>,
 }

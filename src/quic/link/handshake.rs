@@ -199,7 +199,7 @@ impl Shared {
         let advice = if lock(&self.facts).blank {
             why.to_string()
         } else {
-            // It names all of them, or it would change each time that another one dials.
+            // The advice names all such peers, or it would change each time that another one dials.
             let mut peers = lock(&self.risen_peers);
             peers.insert(peer);
             why.in_logs_of(peers.iter().copied())

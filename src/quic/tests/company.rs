@@ -260,7 +260,7 @@ async fn a_reload_that_adds_the_company_applies_its_rule_for_names() {
     let both = site.credentials(1, Step::TrustsBoth);
     node.transport.reload(both).expect("reloaded");
     let [uri, dns] = site.own_names(2);
-    // Its DNS name is not the one that goes with the URI, so only the company's rule can accept it.
+    // This certificate's DNS name is not the one that goes with the URI, so only the company's rule can accept it.
     let real = site.claimant(&site.ca.issue(&["raft-2.test", &uri]));
     greet(&node, real).await.expect("accepted");
     let forged = site.claimant(&site.ca.issue(&["raft-3.test", &uri, &dns]));

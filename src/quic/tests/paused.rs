@@ -403,7 +403,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
     for connects in [false, true] {
         let local = LocalNode::new();
         local.accept();
-        // Its abandoned connection is soon forgotten, and then does not answer.
+        // The dialer's abandoned connection is soon forgotten, and then does not answer.
         let two = local.listen(2).adjusted(|config| {
             config.initial_rtt(Duration::from_millis(1));
         });

@@ -96,7 +96,7 @@ fn arbitrary_hellos_never_panic() {
     for _ in 0..runs(40_000) {
         let mut bytes = good.to_vec();
         mutate(&mut bytes, &mut rng, 0);
-        // Its length is right more often than chance would have it.
+        // The stated length is right more often than chance would have it.
         if rng.index(2) == 0 && bytes.len() >= 10 {
             let len = bytes.len() as u16;
             bytes[8..10].copy_from_slice(&len.to_le_bytes());
