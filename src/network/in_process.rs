@@ -110,6 +110,7 @@ impl Hub {
             };
             wanted.extend(port.dials.iter().filter(reachable).map(|peer| (*node, *peer)));
         }
+
         for (from, to) in wanted {
             self.next_epoch += 1;
             let epoch = self.next_epoch;
@@ -119,6 +120,7 @@ impl Hub {
             let Some(port) = self.ports.get_mut(&from) else {
                 continue;
             };
+
             port.up.insert(to, epoch);
             for class in CLASSES {
                 let facts = PeerFacts { facts: facts.clone(), remote: None };
@@ -168,6 +170,7 @@ impl RaftNetwork for InProcessNetwork {
         let Some(entries) = batch(message, body, &target.facts) else {
             return SendOutcome::Down;
         };
+
         let chunk = match message {
             Message::SnapshotChunk(_) => body.to_vec(),
             _ => Vec::new(),
@@ -277,10 +280,12 @@ mod tests {
             });
             hub.attach(replica, LocalFacts::default(), sink)
         };
+
         let mut nodes = [1, 2, 3].map(plug);
         let peer = |node| PeerAddress { node, incarnation: None, address: String::new() };
         nodes[0].set_peers(&[peer(2), peer(3)]);
         nodes[0].set_peers(&[peer(3)]);
+
         let mut events = events.lock().expect("no test panics with it").clone();
         events.dedup();
         assert_eq!(events, [(1, "up", 2), (1, "up", 3), (1, "down", 2)]);
@@ -304,19 +309,23 @@ mod tests {
             hub.attach(replica, facts(blank), Arc::clone(&sink))
         };
         let peer = |node| PeerAddress { node, incarnation: None, address: String::new() };
+
         let mut one = plug(1, 1, false);
         one.set_peers(&[peer(2)]);
         let mut two = plug(2, 1, false);
         assert_eq!(seen(), [(1, Some(false))]);
+
         two.set_local(&facts(true));
         one.reopen(2);
         assert_eq!(seen(), [(2, Some(true))]);
+
         let mut again = plug(2, 2, true);
         drop(two);
         assert_eq!(seen(), [(2, None), (3, Some(true))]);
         assert_eq!(one.blank_nodes(), [], "it has not dialled");
         again.set_peers(&[peer(1)]);
         assert_eq!(one.blank_nodes(), [(again.me, facts(true))]);
+
         drop(again);
         one.set_peers(&[peer(2)]);
         assert_eq!(seen(), [(4, Some(false)), (3, None), (4, None)]);

@@ -52,6 +52,7 @@ impl RaftTransportService {
             let members = 1 + lock(&self.shared.peers).len();
             let limit = CONNECTIONS_PER_PEER * members + CONNECTIONS_OVER;
             let full = pending >= MAX_HANDSHAKES || self.endpoint.open_connections() >= 2 * limit;
+
             // The address is validated below, so a spoofed one does not get further.
             let room =
                 if full { Some(for_members).filter(|_| self.shared.is_members_address(remote)) } else { Some(for_all) };
@@ -64,6 +65,7 @@ impl RaftTransportService {
                 incoming.refuse();
                 continue;
             };
+
             if (full || pending >= RETRY_FROM) && incoming.may_retry() {
                 // Cannot fail: `may_retry` was asked.
                 let _ = incoming.retry();
@@ -81,6 +83,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     let begun = Instant::now();
     let generation = shared.generation();
     let stated = shared.stated();
+
     let accepted = in_time(async {
         let connection = incoming.accept()?.await?;
         known = Some(connection.clone());
@@ -88,6 +91,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     })
     .await;
     drop(room);
+
     match accepted {
         Ok(accepted) => {
             record_handshake(shared.labels(), &accepted.0, begun.elapsed());
@@ -132,6 +136,7 @@ async fn greet(
 ) -> Result<Opened, Reason> {
     let named = shared.named_node(&connection)?;
     *who = named.map_or(*who, Remote::Node);
+
     let (mut send, mut recv) = connection.accept_bi().await?;
     let hello = read_hello(&mut recv).await?;
     let node = match named {
@@ -139,12 +144,15 @@ async fn greet(
         None => shared.check_holder(&connection, hello.node, false)?,
     };
     *who = Remote::Node(node);
+
     shared.check_hello(&hello, node, stated)?;
     check_other_life(shared, &hello)?;
+
     let from = ReplicaId::new(hello.node, hello.incarnation);
     let mine = shared.hello(hello.class, from, hello.epoch);
     send_hello(&mut send, &mine).await?;
     shared.warn_of_differences(&hello);
+
     let peer = shared.peer(node);
     let epoch = hello.epoch;
     let link = Link::new(peer, connection, generation, &hello, false, epoch);
@@ -161,10 +169,12 @@ fn check_other_life(shared: &Shared, hello: &Hello) -> Result<(), Reason> {
     let Some(other) = other else {
         return Ok(());
     };
+
     let expected = shared.known_peer(hello.node).and_then(|peer| peer.expected());
     if expected == Some(hello.incarnation) {
         return Ok(());
     }
+
     // Only an empty directory can become a member, so an old one that has returned must hold up no change.
     if hello.facts.blank {
         *lock(&other.peer.contested) = Some((other.replica.incarnation, Instant::now()));
@@ -179,12 +189,14 @@ async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
     if !link.is_open() {
         return;
     }
+
     // The small windows apply until the hello states the class.
     widen(&link.connection, link.class);
     admit(shared, &link);
     let from = link.connection.remote_address();
     let stated = &link.facts.peer_address;
     link.peer.accepted_from(link.class, from, stated);
+
     let first_epoch = link.epoch();
     let end = loop {
         let Some(class) = link.class.messages() else {
@@ -203,6 +215,7 @@ async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
         let epoch = first_epoch.wrapping_add(send.id().index());
         link.epoch.store(epoch, Ordering::Relaxed);
     };
+
     link.close(end.code(link.class));
     if let End::Malformed(_) = end {
         let who = Remote::Node(link.peer.node);
@@ -235,12 +248,14 @@ async fn serve_stream(
     let epoch = link.epoch();
     let queue = link.peer.send_queue(class, true);
     queue.open(epoch);
+
     let io = Io::new(shared, link, class);
     let next = tokio::select! {
         end = io.run(send, recv) => Err(end),
         next = link.connection.accept_bi() => next.map_err(End::Lost),
     };
     queue.close(epoch);
+
     match next {
         // The dialer abandoned the stream: it opens the next one or closes the connection.
         Err(End::Stream(why)) if class == Class::Data => {

@@ -346,6 +346,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
         params.use_authority_key_identifier_extension = true;
+
         let cert = params.signed_by(&key, &self.issuer)?.pem();
         let key = key.serialize_pem();
         Ok(PemPair { cert, key })

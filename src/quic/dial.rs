@@ -133,6 +133,7 @@ impl Dialer {
         let mut before = None;
         let mut has_warned = false;
         let mut loopback = LoopbackWarning::default();
+
         loop {
             self.state(LinkState::Down);
             let Some(target) = self.peer.target(self.class) else {
@@ -146,6 +147,7 @@ impl Dialer {
                 has_warned = false;
                 loopback = LoopbackWarning::default();
             }
+
             let peer = Arc::clone(&self.peer);
             let class = self.class;
             let shared = Arc::clone(&self.shared);
@@ -161,6 +163,7 @@ impl Dialer {
                 dialled = self.dial(&attempt) => dialled,
                 () = attempt.outdated(&shared, &peer, class) => continue,
             };
+
             let reason = match dialled {
                 Ok(dialled) => {
                     loopback = LoopbackWarning::default();
@@ -181,6 +184,7 @@ impl Dialer {
                     reason
                 }
             };
+
             // A look-up counts its own failure, since the attempt may succeed without it.
             if !matches!(reason, Reason::Dns(..)) {
                 peer.counters.class(class).down(reason.name());
@@ -191,6 +195,7 @@ impl Dialer {
             if class == LinkClass::Forward {
                 self.peer.forwards.down(wait);
             }
+
             if !wait.is_zero() {
                 let changed = self.peer.changed(self.class).notified();
                 let sooner = tokio::time::timeout(wait, changed).await.is_ok();
@@ -243,6 +248,7 @@ impl Dialer {
                 return Ok(dialled);
             }
         };
+
         for address in self.peer.addresses(attempt.target).iter().skip(1) {
             if let Ok(dialled) = self.dial_name(address, attempt).await {
                 if self.class == LinkClass::Control {
@@ -262,6 +268,7 @@ impl Dialer {
         let at_source = |(link, ..): &Opened| {
             link.at_source.store(attempt.is_by_ip(), Ordering::Relaxed);
         };
+
         let first = tokio::select! {
             biased;
             dialled = self.dial_name(&attempt.target.address, attempt) => dialled,
@@ -271,6 +278,7 @@ impl Dialer {
                 return Ok(dialled);
             }
         };
+
         let hint = self.hint(attempt).filter(|_| !self.must_prove(attempt));
         match (first, hint) {
             (Err(reason), Some(hint)) => self.dial_address(hint, attempt).await.inspect(at_source).or(Err(reason)),
@@ -311,12 +319,14 @@ impl Dialer {
             let Some(hint) = self.hint(attempt).filter(|_| is_open()) else {
                 continue;
             };
+
             if !is_proven && self.must_prove(attempt) {
                 is_proven = self.answers_new_flow(&attempt.target.address).await;
                 if !is_proven {
                     continue;
                 }
             }
+
             if let Ok(mut connecting) = self.connect(hint)
                 && in_time(async { Ok(connecting.handshake_data().await?) }).await.is_ok()
                 && is_open()
@@ -362,6 +372,7 @@ impl Dialer {
             if silent.is_none() {
                 return;
             }
+
             if !std::mem::replace(&mut advised, true) {
                 let node = self.peer.node;
                 tracing::warn!(
@@ -383,6 +394,7 @@ impl Dialer {
         let mut answers = false;
         let mut look_up = self.look_up(&self.peer.names.get(address));
         let found = look_up.until(look_up.begun + LONGEST_LOOK_UP).await;
+
         for at in found.and_then(Result::ok).unwrap_or_default() {
             let Ok(connecting) = self.connect(at) else {
                 continue;
@@ -407,6 +419,7 @@ impl Dialer {
         if let Ok(address) = name.parse() {
             return self.dial_address(address, attempt).await;
         }
+
         let end = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let name = self.peer.names.get(name);
         let mut look_up = self.look_up(&name);
@@ -416,11 +429,13 @@ impl Dialer {
         {
             return Ok(dialled);
         }
+
         let found = look_up.until(end).await.unwrap_or_else(|| Err(name.unanswered()));
         let all = [found.clone().unwrap_or_default(), name.known()].concat();
         if let Some(dialled) = self.dial_any(all, &mut failed, attempt).await {
             return Ok(dialled);
         }
+
         // An earlier address may be another node's by now, whose refusal must not delay the next attempt.
         let reason = found?.last().and_then(|address| failed.remove(address));
         Err(reason.unwrap_or_else(|| name.unanswered()))
@@ -458,6 +473,7 @@ impl Dialer {
         if let Some(theirs) = *lock(&self.peer.heartbeat_ms) {
             tuning.heartbeat_ms = tuning.heartbeat_ms.min(theirs.into());
         }
+
         let mut transport = transport_config(Side::Dial(self.class), tuning);
         // Heartbeats and votes are small.
         if tuning.mtu == Mtu::Route
@@ -466,6 +482,7 @@ impl Dialer {
         {
             discover_up_to(mtu, &mut transport);
         }
+
         let name = peer_dns_name(shared.cluster, self.peer.node);
         let config = client_config(client, transport);
         let connecting = endpoint.connect_with(config, address, &name);
@@ -485,6 +502,7 @@ impl Dialer {
         let begun = Instant::now();
         *lock(&attempt.unanswered) = Some(begun);
         self.state(LinkState::Dialling);
+
         let result = in_time(async {
             connecting.handshake_data().await?;
             lock(&attempt.unanswered).take();
@@ -495,6 +513,7 @@ impl Dialer {
             self.exchange(connection, attempt, epoch).await
         })
         .await;
+
         match (&result, &known) {
             (Ok((link, ..)), _) => record_handshake(self.shared.labels(), link, begun.elapsed()),
             (Err(reason), Some(connection)) => refuse(connection, reason),
@@ -515,6 +534,7 @@ impl Dialer {
         if node != target.node {
             return Err(IdentityError::OtherNode(node).into());
         }
+
         let (mut send, mut recv) = connection.open_bi().await?;
         let to = ReplicaId::new(node, target.incarnation.unwrap_or_default());
         let mine = shared.hello(self.class, to, epoch);
@@ -527,6 +547,7 @@ impl Dialer {
             }
             other => other?,
         };
+
         shared.check_hello(&hello, node, &stated)?;
         let chosen = hello.proto_min == PROTOCOL && hello.proto_max == PROTOCOL;
         if !chosen || hello.class != self.class {
@@ -537,6 +558,7 @@ impl Dialer {
             let why = format!("the peer is incarnation {}", hello.incarnation);
             return Err(Reason::Ours(CloseCode::WrongDestination, why));
         }
+
         shared.warn_of_differences(&hello);
         *lock(&self.peer.heartbeat_ms) = Some(hello.heartbeat_ms);
         let peer = Arc::clone(&self.peer);
@@ -551,6 +573,7 @@ impl Dialer {
         let shared = Arc::clone(&self.shared);
         let _registered = Registered::new(&shared, &link);
         let mut stalls = 0;
+
         loop {
             let class = self.class.messages();
             let streams = (&mut send, &mut recv);
@@ -561,6 +584,7 @@ impl Dialer {
             if let Some(class) = class {
                 self.down(class, link.epoch(), end.reason().to_string());
             }
+
             stalls = match end {
                 End::Stalled => stalls + 1,
                 _ => 0,
@@ -575,6 +599,7 @@ impl Dialer {
                 let why = format!("{stalls} stalled streams in a row");
                 return Reason::Ours(CloseCode::Stalled, why);
             }
+
             let _ = send.reset(VarInt::from(CloseCode::Shutdown.number()));
             let _ = recv.stop(VarInt::from(CloseCode::Shutdown.number()));
             (send, recv) = match in_time(async { Ok(link.connection.open_bi().await?) }).await {
@@ -640,6 +665,7 @@ impl Dialer {
                     _ => "no longer a peer",
                 };
             };
+
             if now.address != target.address {
                 return "moved to another address";
             }
@@ -671,6 +697,7 @@ mod tests {
         let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
         let (peer, class) = (shared.peer(2), LinkClass::Control);
         let at = |port: u16| PeerAddress { node: 2, incarnation: None, address: format!("127.0.0.1:{port}") };
+
         let restarts = |answered: bool, age: Duration, change: &dyn Fn()| {
             let target = at(1);
             *lock(&peer.target) = Some(target.clone());
@@ -683,6 +710,7 @@ mod tests {
                 dialled: Mutex::default(),
                 answered: AtomicBool::new(answered),
             };
+
             let mut outdated = pin!(attempt.outdated(&shared, &peer, class));
             let mut context = Context::from_waker(Waker::noop());
             assert!(outdated.as_mut().poll(&mut context).is_pending());
@@ -690,6 +718,7 @@ mod tests {
             peer.wake();
             outdated.as_mut().poll(&mut context).is_ready()
         };
+
         let (fresh, old) = (Duration::ZERO, 2 * RETRY_AFTER);
         let reload = || lock(&shared.current).number += 1;
         let moves = || *lock(&peer.target) = Some(at(2));

@@ -35,6 +35,7 @@ impl DialFailures {
             }
             _ => Redial::Backoff,
         };
+
         let limit = match redial {
             Redial::Slow(wait) => return wait,
             Redial::Backoff => {

@@ -80,6 +80,7 @@ fn edited(original: &[u8], part: u8, edits: &[u8]) -> Vec<u8> {
             *byte = *value;
         }
     }
+
     if let [which, less] = rest
         && *which % 4 == part
     {
@@ -98,6 +99,7 @@ pub fn trust(bytes: &[u8]) -> Result<(), String> {
     let Some((&what, edits)) = bytes.split_first() else {
         return Ok(());
     };
+
     let taken = if what & 1 == 0 {
         let [ca, cert, key, crl] = &files.pem;
         let text = |text: &str, part| edited(text.as_bytes(), part, edits);
@@ -116,6 +118,7 @@ pub fn trust(bytes: &[u8]) -> Result<(), String> {
         };
         Credentials::check(vec![ca], vec![crl], Arc::new(key), Clock::system())
     };
+
     let Ok(credentials) = taken else {
         return Ok(());
     };
@@ -198,6 +201,7 @@ impl Live {
         let (of_peer, streams) = streams();
         let node = started(&certs, 1, of_node)?;
         let mut peer = started(&certs, 2, of_peer)?;
+
         let stranger = UdpSocket::bind(nowhere()).map_err(text)?;
         let own = stranger.local_addr().map_err(text)?;
         let at = |node, address: SocketAddr| PeerAddress { node, incarnation: None, address: address.to_string() };
@@ -207,6 +211,7 @@ impl Live {
         let mut first = vec![0; 2048];
         let len = stranger.recv(&mut first).map_err(text)?;
         first.truncate(len);
+
         peer.set_peers(std::slice::from_ref(&one));
         let up = streams.recv_timeout(TIMEOUT);
         let epoch = up.map_err(text)?.ok_or("it is not up")?;
@@ -233,6 +238,7 @@ impl Live {
         if self.seq % 64 == 63 {
             self.dial_anew()?;
         }
+
         self.seq += 1;
         let beat = Message::Heartbeat(Heartbeat {
             term: 1,
@@ -244,6 +250,7 @@ impl Live {
             digest_index: 0,
             digest: 0,
         });
+
         match self.peer.send(1, &beat, &[]) {
             SendOutcome::Sent => {}
             other => return Err(format!("the healthy link takes nothing: {other:?}")),
@@ -270,6 +277,7 @@ pub fn datagrams(bytes: &[u8]) -> Result<(), String> {
     while let [what, len, tail @ ..] = rest {
         let (piece, after) = tail.split_at(usize::from(*len).min(tail.len()));
         rest = after;
+
         let mut datagram = match what & 1 {
             0 => piece.to_vec(),
             _ => edited(&live.first, (what >> 1) & 3, piece),
@@ -278,6 +286,7 @@ pub fn datagrams(bytes: &[u8]) -> Result<(), String> {
         if what & 8 != 0 {
             datagram.resize(1200.max(datagram.len()), 0);
         }
+
         live.stranger.send_to(&datagram, live.node.local_addr()).map_err(|error| error.to_string())?;
     }
     live.check()
@@ -303,6 +312,7 @@ mod tests {
         for name in &good {
             assert_eq!(Identity::parse(name).expect("good").to_string(), *name);
         }
+
         for _ in 0..runs(20_000) {
             let mut bytes = good[random.up_to(2) as usize].clone().into_bytes();
             for _ in 0..=random.up_to(2) {
@@ -352,6 +362,7 @@ mod tests {
             }
             datagrams(&bytes).unwrap_or_else(|why| panic!("{why}: {bytes:?}"));
         }
+
         // A handshake that begins and times out must not affect others.
         datagrams(&[1, 0]).expect("holds");
         std::thread::sleep(HELLO_TIMEOUT + Duration::from_millis(500));

@@ -123,6 +123,7 @@ impl Identity {
         let cluster = parts.next();
         let kind = parts.next();
         let cluster = cluster.and_then(|id| id.parse().ok()).ok_or(bad.clone())?;
+
         let mut part = || parts.next().ok_or(bad.clone());
         let role = match kind {
             Some("peer") => Role::Peer(node_id(part()?)?),
@@ -137,6 +138,7 @@ impl Identity {
             }
             _ => return Err(bad),
         };
+
         let identity = Self { cluster, role };
         if parts.next().is_some() || identity.to_string() != uri {
             return Err(bad);

@@ -177,15 +177,18 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
         .crypto_buffer_size(16 << 10)
         .allow_spin(false);
     config.initial_rtt(INITIAL_RTT);
+
     // MTU probes count against the congestion window: with quinn's default of ten small packets, the
     // first 64 KiB probe would delay the hello and every close frame.
     let initial_window = u64::from(tuning.mtu.bound()) * INITIAL_WINDOW_PACKETS;
     config.congestion_controller_factory(tuning.congestion.factory(initial_window));
+
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY));
     // A late packet is acknowledged at once, before it counts as lost.
     acks.reordering_threshold(VarInt::from_u32(1));
     config.ack_frequency_config(Some(acks)).packet_threshold(LOST_AFTER_PACKETS).time_threshold(LOST_AFTER_ROUND_TRIPS);
+
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(tuning.mtu.bound());
     if tuning.mtu == Mtu::Loopback {
@@ -194,6 +197,7 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
         discovery.minimum_change(LOOPBACK_MTU / 3 * 2);
     }
     config.mtu_discovery_config(Some(discovery));
+
     let (streams, stream, connection, send) = match side {
         Side::Dial(class) => {
             config.keep_alive_interval(Some(tuning.keep_alive()));

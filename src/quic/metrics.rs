@@ -101,6 +101,7 @@ impl Exporter {
             let ended = lock(&shared.ended);
             (ended.clone(), lock(&shared.links).clone())
         };
+
         for &id in totals.keys() {
             if !links.iter().any(|link| link.id() == id) {
                 show_link(&labels(node, id), id, None);
@@ -112,6 +113,7 @@ impl Exporter {
             totals.entry(id).or_default().add(&stats);
             show_link(&labels(node, id), id, Some(&stats));
         }
+
         for (id, totals) in totals {
             for (name, direction, total) in counters(&totals) {
                 let mut labels = labels(node, id);
@@ -119,6 +121,7 @@ impl Exporter {
                 self.count(name, labels, total);
             }
         }
+
         let peers: Vec<_> = lock(&shared.peers).values().cloned().collect();
         for peer in peers {
             self.show_peer(node, &peer);
@@ -137,6 +140,7 @@ impl Exporter {
                 self.count(FRAMES, labels, total);
             }
         }
+
         for dialled in peer.counters.dialled() {
             let class = ("class", dialled.class.name());
             gauge!(STATE, &with(&[class])).set(f64::from(dialled.state as u8));

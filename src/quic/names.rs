@@ -132,6 +132,7 @@ pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
     }
+
     let thread = std::thread::Builder::new().name("raft-dns".to_owned());
     #[cfg(test)]
     if let Some((delay, address)) = { lock(&RECORDS).get(name).copied() } {
@@ -140,6 +141,7 @@ pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     }
     #[cfg(test)]
     let thread = thread.stack_size(tests::STACK_BYTES.get());
+
     let name = name.to_owned();
     let (reply, answer) = oneshot::channel();
     let started = thread.spawn(move || drop(reply.send(name.to_socket_addrs())));

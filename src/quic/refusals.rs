@@ -306,6 +306,7 @@ impl Refusals {
             recent.logged = now;
             return Some(std::mem::take(&mut recent.suppressed));
         }
+
         if state.recent.len() >= REMEMBERED {
             let oldest = state.recent.iter().min_by_key(|(_, recent)| recent.logged);
             if let Some(oldest) = oldest.map(|(&key, _)| key) {

@@ -61,6 +61,7 @@ impl BatchSocket {
             flushers.spawn_on(Arc::clone(&joiner).flush(), runtime);
             joiners.push((runtime.id(), joiner));
         }
+
         Arc::new(Self {
             inner,
             joiners,
@@ -84,6 +85,7 @@ fn enlarge_buffers(socket: &UdpSocket, wanted: usize) -> io::Result<bool> {
     let state = UdpSocketState::new(socket.into())?;
     let _ = state.set_send_buffer_size(socket.into(), wanted);
     let _ = state.set_recv_buffer_size(socket.into(), wanted);
+
     // Linux reports twice the size that it has granted: see socket(7).
     let factor = if cfg!(target_os = "linux") { 2 } else { 1 };
     let receive = state.recv_buffer_size(socket.into())? / factor;
@@ -91,6 +93,7 @@ fn enlarge_buffers(socket: &UdpSocket, wanted: usize) -> io::Result<bool> {
     if receive.min(send) >= wanted {
         return Ok(true);
     }
+
     let advice = format!(
         "the kernel allows UDP buffers of only {} KiB to receive and {} KiB to send, so replication is slower and one \
          slow peer can delay all heartbeats: run `sysctl -w net.core.rmem_max={wanted} net.core.wmem_max={wanted}` \
@@ -118,12 +121,14 @@ impl AsyncUdpSocket for BatchSocket {
         {
             return Ok(());
         }
+
         let Some(segment) = transmit.segment_size else {
             return self.inner.try_send(transmit);
         };
         if transmit.contents.len() <= MAX_BATCH {
             return self.inner.try_send(transmit);
         }
+
         let per_call = (MAX_BATCH / segment.max(1)).max(1);
         let mut parts = transmit.contents.chunks(per_call * segment.max(1));
         let send = |contents: &[u8]| {
@@ -133,6 +138,7 @@ impl AsyncUdpSocket for BatchSocket {
                 ..transmit.clone()
             })
         };
+
         if let Some(first) = parts.next() {
             send(first)?;
         }

@@ -133,6 +133,7 @@ impl Shared {
             election_min_ms: u32::try_from(options.election_timeout_min_ms).unwrap_or(u32::MAX),
             random: Mutex::new(Random::new(options.seed)),
         });
+
         shared.declare_in_use();
         shared
     }
@@ -256,6 +257,7 @@ mod tests {
         let options = TransportOptions::new(at(0), credentials, Incarnation([1; 16]));
         let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
         let two = shared.peer(2);
+
         for _ in 0..2 {
             two.accepted_from(LinkClass::Control, at(1), "");
             assert!(!shared.is_members_address(at(1)), "it is no member");
@@ -263,10 +265,12 @@ mod tests {
             assert!(shared.is_members_address(at(1)));
             two.accepted_from(LinkClass::Data, at(2), "");
             assert!(!shared.is_members_address(at(1)) && shared.is_members_address(at(2)));
+
             shared.forget_address(at(1));
             assert!(shared.is_members_address(at(2)));
             shared.forget_address(at(2));
             assert!(!shared.is_members_address(at(2)), "refused there since");
+
             two.accepted_from(LinkClass::Data, at(2), "");
             lock(&two.target).take();
             assert!(!shared.is_members_address(at(2)), "removed");

@@ -98,6 +98,7 @@ fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
         });
         let address = ([127, 0, 0, 1], two.transport.local_addr().port());
         one.transport.set_peers(&[two.at(address.into())]);
+
         let (observer, end) = (one.transport.observer(), Instant::now() + TIMEOUT);
         // quinn's search ends within 20 bytes of the bound.
         let found = |mtu| (bound - 20..=bound).contains(&mtu);
@@ -120,6 +121,7 @@ fn a_node_with_a_secret_connects_once_its_clock_is_right() {
         Node::start(TransportOptions::new(listen, credentials, life))
     };
     let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
+
     for (clock, is_renewed) in [
         (Duration::from_secs(10), true),
         (now + days(2), true),
@@ -132,6 +134,7 @@ fn a_node_with_a_secret_connects_once_its_clock_is_right() {
         two.transport.set_peers(&[one.peer()]);
         one.up(vec![2]);
         two.up(vec![1]);
+
         let (_, end) = one.transport.observer().certificate_ends()[0];
         let issued = end - days(3650).as_secs();
         assert_eq!(issued != clock.as_secs(), is_renewed, "{clock:?}");
@@ -164,6 +167,7 @@ fn idle_connections_survive_different_idle_timeouts() {
     let two = Node::start(TransportOptions { idle_timeout: short, ..options(&certs, 2) });
     one.transport.set_peers(&[two.peer()]);
     one.up(vec![2]);
+
     let observer = one.transport.observer();
     // A busy machine may end some connections, but not every one.
     let survived = (0..10).any(|_| {
@@ -187,6 +191,7 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
     let (at_once, never) = (Duration::ZERO, 100 * TIMEOUT);
     let peer = PeerAddress { address: NAME.to_owned(), ..two.peer() };
     let observer = one.transport.observer();
+
     for record in [(at_once, right), (at_once, None), (at_once, wrong), (never, None)] {
         lock(&super::names::RECORDS).insert(NAME, record);
         one.transport.set_peers(std::slice::from_ref(&peer));
@@ -198,6 +203,7 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
+
     let mut downs = observer.peer(2).dialled.into_iter().flat_map(|class| class.downs);
     assert!(downs.any(|(why, _)| why == "DNS failure"));
 }
@@ -209,10 +215,12 @@ fn a_peer_listed_by_ip_is_dialled_where_it_connects_from_unless_it_is_to_vote() 
     let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
     let published = silent.local_addr().expect("address");
     let [mut one, mut two] = [1, 2].map(|id| Node::start(options(&certs, id)));
+
     two.transport.set_local(&LocalFacts { peer_address: published.to_string(), ..LocalFacts::default() });
     two.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(published)]);
     one.up(vec![2]);
+
     let observer = one.transport.observer();
     let source = Some(two.transport.local_addr());
     assert_eq!(observer.reached_elsewhere(2), source);
@@ -223,6 +231,7 @@ fn a_peer_listed_by_ip_is_dialled_where_it_connects_from_unless_it_is_to_vote() 
     assert!(!is_dialled(), "its connections end at once");
     std::thread::sleep(Duration::from_millis(500));
     assert!(!is_dialled());
+
     let again = || observer.reached_elsewhere(2) == source;
     observer.set_future_voters(&[]);
     let begun = Instant::now();
@@ -243,6 +252,7 @@ async fn publish(port: UdpSocket, container: SocketAddr, stale: SocketAddr) -> s
         if from == stale {
             continue;
         }
+
         if let Entry::Vacant(new) = flows.entry(from) {
             let inner = Arc::new(tokio::net::UdpSocket::bind(("127.0.0.1", 0)).await?);
             new.insert(Arc::clone(&inner));
@@ -267,12 +277,14 @@ fn a_future_voter_proves_its_published_port_although_an_old_flow_leads_elsewhere
     let container = two.transport.local_addr();
     let host = Runtime::new().expect("a runtime");
     host.spawn(publish(port, container, one.transport.local_addr()));
+
     two.transport.set_local(&LocalFacts { peer_address: published.to_string(), ..LocalFacts::default() });
     let observer = one.transport.observer();
     observer.set_future_voters(&[2]);
     two.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(published)]);
     one.up(vec![2]);
+
     // Each change of the configuration names the future voters again, which must not end this connection.
     observer.set_future_voters(&[2]);
     assert_eq!(observer.reached_elsewhere(2), Some(container));
@@ -288,10 +300,12 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
         node.transport
             .set_local(&LocalFacts { peer_address: node.transport.local_addr().to_string(), ..LocalFacts::default() });
     }
+
     three.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(old), three.at(old)]);
     one.transport.set_other_addresses(&[two.peer()]);
     one.up(vec![2, 3]);
+
     let moved = |one: &Node| -> Vec<_> {
         one.transport.moved_peers().into_iter().map(|(who, facts)| (who.node, facts.peer_address)).collect()
     };
@@ -304,6 +318,7 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
             std::thread::sleep(Duration::from_millis(20));
         }
     };
+
     // Known once nothing has answered at the old address for the time of a handshake.
     until(&one, &found);
     let reached = one.transport.observer().reached_elsewhere(2);
@@ -329,6 +344,7 @@ fn a_hanging_name_lookup_does_not_delay_the_shutdown() {
     let node = Node::start(options(&certs, 1));
     let (release, hang) = channel::<()>();
     let (hangs, begun) = channel();
+
     // Where tokio resolves names.
     let runtime = node.transport.runtime().expect("its own");
     runtime.spawn_blocking(move || {
@@ -336,6 +352,7 @@ fn a_hanging_name_lookup_does_not_delay_the_shutdown() {
         let _ = hang.recv();
     });
     begun.recv().expect("begun");
+
     let (ended, end) = channel();
     std::thread::spawn(move || {
         drop(node);
@@ -394,6 +411,7 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
         });
         let new = dialer.dial(&node);
         let (mut late, _reads) = dialer.runtime.block_on(old.open_bi()).expect("a stream");
+
         // Both arrive while the transport's thread stands still.
         let (held, holds) = channel();
         let (go_on, waits) = channel::<()>();
@@ -410,11 +428,13 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             (recv, send)
         });
+
         drop(go_on);
         dialer.runtime.block_on(async {
             read_hello(&mut recv).await.expect("an answer");
             old.closed().await;
         });
+
         let ack = Message::AppendAck(AppendAck {
             term: 1,
             incarnation: Incarnation([1; 16]),

@@ -147,6 +147,7 @@ pub(super) fn server_config(
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
+
     let config = QuicServerConfig::try_from(config).map_err(|_| CredentialsError::Suite)?;
     Ok(Arc::new(config))
 }

@@ -142,6 +142,7 @@ impl RaftTransport {
         if !addresses_fit(&options.facts) {
             return Err(TransportError::Addresses);
         }
+
         let span = crate::labels::cluster_span(options.credentials.cluster());
         let mut threads = Threads::start(threads, options.credentials.node(), &span)?;
         let shared = Shared::new(&options, congestion, sink);
@@ -153,6 +154,7 @@ impl RaftTransport {
         let local_addr = endpoint.local_addr()?;
         let epochs = Random::new(random_epoch()?);
         *lock(&shared.endpoint) = Some(endpoint.clone());
+
         let service = RaftTransportService::new(Arc::clone(&shared), endpoint.clone());
         let accepting = threads.accepting();
         let mut tasks = JoinSet::new();
@@ -162,6 +164,7 @@ impl RaftTransport {
         tasks.spawn_on(watched(Arc::clone(&shared), periodic), accepting);
         let (stop, stopped) = oneshot::channel();
         threads.finish_with(close(Arc::clone(&shared), endpoint, stopped));
+
         Ok(Self { shared, known: HashMap::new(), local_addr, tasks, epochs, stop: Some(stop), threads })
     }
 
@@ -215,6 +218,7 @@ impl RaftTransport {
         let Some(endpoint) = lock(&self.shared.endpoint).clone() else {
             return;
         };
+
         let sender = self.threads.assign(peer.node, peers);
         for class in LinkClass::ALL {
             let shared = Arc::clone(&self.shared);
@@ -254,6 +258,7 @@ impl RaftNetwork for RaftTransport {
             tracing::error!(to, len, "a frame over the limit was not sent");
             return SendOutcome::Down;
         }
+
         match cached_peer(&mut self.known, &self.shared, to) {
             Some(peer) => {
                 let queue = peer.send_queue(message.class(), message.is_reply());
@@ -291,6 +296,7 @@ impl RaftNetwork for RaftTransport {
                 self.dial(&peer, peers);
             }
         }
+
         let all: Vec<_> = lock(&self.shared.peers).values().cloned().collect();
         for peer in all {
             let wanted = peers.iter().any(|to| to.node == peer.node);
@@ -512,12 +518,14 @@ pub(super) fn new_endpoint(
     if reset_key == [0; 32] {
         getrandom::fill(&mut reset_key).map_err(io::Error::other)?;
     }
+
     let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
     // Derived from the same secret: with a random key, quinn would drop packets for the previous
     // process instead of answering with a stateless reset.
     let mut signature = [0; 32];
     key.sign(b"connection ids", &mut signature);
     let cid_key = signature.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+
     let mut config = EndpointConfig::new(Arc::new(key));
     config
         .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)))
@@ -525,6 +533,7 @@ pub(super) fn new_endpoint(
         .supported_versions(vec![1])
         .max_udp_payload_size(payload(options))
         .map_err(io::Error::other)?;
+
     let transport = transport_config(Side::Accept, tuning(options, congestion));
     let server = server_config(&options.credentials, transport);
     let runtime = Arc::new(TokioRuntime);

@@ -117,6 +117,7 @@ impl<F: Fixed> FrameAssembler<F> {
         if self.fixed.is_some() {
             return Ok(());
         }
+
         let head = match self.head {
             Some(head) => head,
             None => {
@@ -127,6 +128,7 @@ impl<F: Fixed> FrameAssembler<F> {
                 *self.head.insert(Head::decode(&bytes, self.class, self.replies, self.extensions, &self.limits)?)
             }
         };
+
         let mut scratch = [0; MAX_FIXED];
         let Some(fixed) = scratch.get_mut(..head.kind.fixed_len()) else {
             return Err(Malformed::Field("the fixed part is too long"));
@@ -134,6 +136,7 @@ impl<F: Fixed> FrameAssembler<F> {
         if !self.chunks.copy(fixed) {
             return Ok(());
         }
+
         self.fixed = Some((F::decode(&head, fixed, &self.limits)?, head.body_len));
         self.head = None;
         self.unpacked_limit = head.unpacked_limit;

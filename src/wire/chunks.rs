@@ -58,6 +58,7 @@ impl Chunks {
         if self.len < out.len() {
             return false;
         }
+
         let mut rest = out;
         while !rest.is_empty() {
             let Some(chunk) = self.chunks.front_mut() else {

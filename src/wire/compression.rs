@@ -95,6 +95,7 @@ impl Compressor {
             self.kept_bytes = 0;
             self.blocks.clear();
         }
+
         let mut rest = Chunks::default();
         let mut out = Vec::new();
         body.iter().for_each(|run| rest.feed(run.clone()));
@@ -106,6 +107,7 @@ impl Compressor {
                 index += block.entries;
                 continue;
             }
+
             let next_kept = self.blocks.range(index + 1..).next();
             let most = next_kept.map_or(u64::MAX, |(first, _)| first - index);
             let (entries, plain_len) = next_block(&rest, most)?;
@@ -115,6 +117,7 @@ impl Compressor {
             self.keep(index, block);
             index += entries;
         }
+
         (length(&out) < length(body)).then_some(out)
     }
 
@@ -138,8 +141,10 @@ impl Compressor {
         if self.scratch.len() < room {
             self.scratch = vec![0; room];
         }
+
         let len = compress_into(plain, &mut self.scratch).ok();
         let len = len.filter(|len| len + size_of::<BlockPart>() < plain.len());
+
         let part = BlockPart {
             plain_len: U32::new(plain.len() as u32),
             stored_len: U32::new(len.unwrap_or(plain.len()) as u32),
@@ -192,6 +197,7 @@ pub(super) fn decompress(mut body: &[u8], limit: usize) -> Result<Bytes, Malform
     if len > limit {
         return Err(Malformed::TooLarge { len, limit });
     }
+
     let mut plain = BytesMut::zeroed(len);
     let mut at = 0;
     while !body.is_empty() {
@@ -224,6 +230,7 @@ mod tests {
             };
             frame(LogId::new(term, index), EntryKind::Command, 0, &payload)
         };
+
         let append = AppendEntries {
             term,
             epoch: 0,

@@ -315,6 +315,7 @@ fn reply(term: Term, raw: ReplyPart) -> Result<ReplyHead, Malformed> {
     if term != 0 && !has_term {
         return Err(Malformed::Field("a term in a refusal"));
     }
+
     Ok(ReplyHead { id: raw.id.get(), index, term, status })
 }
 
@@ -345,6 +346,7 @@ fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
         status::ANSWER_NOT_KEPT => Of::AnswerNotKept,
         _ => Of::Overtaking,
     };
+
     if rest.is_empty() { Ok(outcome) } else { Err(Malformed::Field("more in a reply than its status has")) }
 }
 

@@ -442,6 +442,7 @@ impl Head {
         if usize::from(raw.fixed_len.get()) != kind.fixed_len() {
             return Err(Malformed::Field("fixed_len is not that of the kind"));
         }
+
         let unpacked_limit = match raw.flags {
             0 => None,
             COMPRESSED if extensions.lz4 && raw.body_len.get() > 0 => {
@@ -473,6 +474,7 @@ impl Fixed for Message {
             return Err(Malformed::Field("a body where the kind has none"));
         }
         head.check_body(limits.body)?;
+
         if let Message::SnapshotOffer(offer) = &message {
             if offer.chunk == 0 || offer.chunk as usize > MAX_SNAPSHOT_CHUNK {
                 return Err(Malformed::Field("a length of chunks out of range"));
@@ -495,6 +497,7 @@ impl Fixed for Message {
                 return Err(Malformed::Field("the count does not fit the body"));
             }
         }
+
         Ok(message)
     }
 }

@@ -30,9 +30,11 @@ pub fn hello(bytes: &[u8]) -> Result<(), String> {
     {
         return Err(format!("a length of {len}"));
     }
+
     let Ok(hello) = Hello::decode(bytes) else {
         return Ok(());
     };
+
     let again = hello.encode();
     if again.len() > bytes.len() || again.get(10..HELLO_FIXED) != bytes.get(10..HELLO_FIXED) {
         return Err(format!("{hello:?} is written differently"));
@@ -53,6 +55,7 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     let Some(([which, cuts], stream)) = bytes.split_first_chunk() else {
         return Ok(());
     };
+
     let limits = FrameLimits { body: limit, entry: limit };
     let replies = which & 4 != 0;
     let class = LinkClass::ALL.get(usize::from(which & 3)).copied().unwrap_or(LinkClass::Control);
@@ -64,6 +67,7 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
         }
         _ => read(Assembler::new(class, replies, limits), extensions, next_message, pieces),
     };
+
     let stream = Bytes::copy_from_slice(stream);
     let whole = read(std::slice::from_ref(&stream))?;
     let is_same = if extensions.lz4 {
@@ -74,6 +78,7 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     if !is_same {
         return Err(format!("{} frames are written differently: {stream:x?}", whole.frames));
     }
+
     let cut = read(&pieces(&stream, *cuts))?;
     if cut == whole { Ok(()) } else { Err(format!("in pieces it is {cut:?}, at once it is {whole:?}: {stream:x?}")) }
 }
@@ -106,6 +111,7 @@ fn read<F: Fixed>(
     let mut came = Came { again: Vec::new(), frames: 0, end: None };
     let mut frames = frames.with(extensions);
     let mut fed = 0;
+
     for piece in pieces {
         fed += piece.len();
         frames.feed(piece.clone());

@@ -127,6 +127,7 @@ impl Hello {
         if raw.flags & !(FLAG_BLANK | FLAG_REPAIRING) != 0 || raw.zero.get() != 0 {
             return Err(HelloError::Reserved);
         }
+
         Ok(Self {
             proto_min: raw.proto_min.get(),
             proto_max: raw.proto_max.get(),
@@ -172,6 +173,7 @@ impl Hello {
         let len = len + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
+
         let raw = Raw {
             start: Start { magic: MAGIC, len: U16::new(len as u16) },
             proto_min: U16::new(self.proto_min),
@@ -196,6 +198,7 @@ impl Hello {
             genesis: facts.genesis.0,
             meta_seq: U64::new(facts.meta_seq),
         };
+
         let mut out = BytesMut::with_capacity(len);
         out.put_slice(raw.as_bytes());
         for text in [peer, client] {

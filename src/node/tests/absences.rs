@@ -33,6 +33,7 @@ fn after_an_absence(edit: fn(&mut SnapshotOptions)) -> (Drivers<Store>, NodeId) 
     );
     drivers.run(2 * SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");
+
     let absent = leader % 3 + 1;
     drivers.hub.isolate(absent, true);
     for _ in 0..13 {
@@ -44,6 +45,7 @@ fn after_an_absence(edit: fn(&mut SnapshotOptions)) -> (Drivers<Store>, NodeId) 
         }
         drivers.run(SECOND / 2, |_| false);
     }
+
     (drivers, absent)
 }
 

@@ -159,10 +159,12 @@ fn commands_that_would_be_late_pass_an_import_at_any_node() {
                 proposal.position = is_ordered.then(|| StreamPosition::next_of(&stream));
             })
         });
+
         work(&mut drivers, leader, IMPORT_COST, 2_000 * MILLISECOND);
         assert_eq!(outcomes(&mut urgent), [4, 0, 0], "{offsets:?}");
         work(&mut drivers, leader, IMPORT_COST, 5_000 * MILLISECOND);
         assert_eq!(outcomes(&mut imports), [400, 0, 0], "{offsets:?}");
+
         let applied = drivers.applied(leader);
         let numbers = applied.iter().filter_map(|text| text.parse::<u32>().ok());
         assert!(numbers.is_sorted());
@@ -184,6 +186,7 @@ fn a_command_is_refused_rather_than_pass_one_of_its_own_proposer() {
                     proposal.proposer = proposer;
                 })
             });
+
             work(&mut drivers, leader, IMPORT_COST, 2_000 * MILLISECOND);
             assert_eq!(outcomes(&mut urgent[..1]), [0, 1, 0], "{proposer:?}");
             assert_eq!(outcomes(&mut urgent[1..]), [1, 0, 0]);

@@ -208,6 +208,7 @@ fn a_successor_in_the_process_adds_to_the_counters_and_keeps_its_gauges() {
         context.inbox.request(Request::Snapshot(context.applied_index()));
         drivers.run(2 * SECOND, |_| false);
     };
+
     work(&mut drivers, 20);
     let first = counted();
     let old_handle = Arc::clone(&drivers.node(1).context);

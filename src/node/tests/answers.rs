@@ -79,6 +79,7 @@ impl World {
         let (applied, now) = (self.applied, self.now);
         self.context.pending.expire(now);
         let next_named = self.context.forwarded.expire(now);
+
         self.callers.retain_mut(|caller| {
             let index = caller.index;
             let expected = match caller.stage {
@@ -92,6 +93,7 @@ impl World {
             assert_eq!(answer, expected, "seed {seed}, entry {index}");
             answer.is_none()
         });
+
         let earliest = |of: fn(&Stage) -> bool| {
             let callers = self.callers.iter().filter(|caller| of(&caller.stage));
             callers.fold(Micros::MAX, |next, caller| next.min(caller.deadline))
@@ -118,6 +120,7 @@ fn overlapping_proposals_get_their_own_response_or_end_at_their_deadline() {
             applied: 0,
             now: 0,
         };
+
         for _ in 0..150 {
             match random.below(9) {
                 0 | 1 => world.propose(random.chance(600), world.now + 1 + random.below(8)),

@@ -113,6 +113,7 @@ fn replica<S: StateMachine>(
     context.digests.every = 2;
     let (context, entries) = (Arc::new(context), entries());
     let mut applier = Applier::<S>::alone(Arc::clone(&context));
+
     assert_eq!(applier.run(ApplyJob::Skip(4)), Ok(()));
     for runs in entries[..8].chunks(batch).map(<[_]>::to_vec) {
         let last = context.applied_index() + runs.len() as LogIndex;
@@ -121,6 +122,7 @@ fn replica<S: StateMachine>(
             assert_eq!(applier.run(ApplyJob::Freeze(Box::new(drop))), Ok(()));
         }
     }
+
     if panics {
         let (runs, last) = (entries[8..].to_vec(), 10);
         applier.run(ApplyJob::Entries { runs, last }).expect_err("it panics");
@@ -129,6 +131,7 @@ fn replica<S: StateMachine>(
         let rebuild = ApplyJob::Rebuild(History { snapshot, runs });
         assert_eq!(applier.run(rebuild), Ok(()));
     }
+
     let seen = context.applied::<S>();
     (context.digests.take(), (seen.id, seen.time_us, seen.digest))
 }

@@ -59,14 +59,17 @@ fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
     let whose = new.map(|node| me(&drivers, node));
     let all = |drivers: &Drivers| whose.iter().all(|who| learns(drivers, leader, *who));
     assert!(drivers.run(5 * SECOND, all));
+
     let added = |who| {
         let address = format!("node-{who}:1");
         NodeEvent::AddedByItself { who: me(&drivers, who), address }
     };
     assert_eq!(told(&mut events), new.map(added));
+
     let caught_up = |drivers: &Drivers| new.iter().all(|node| !drivers.applied(*node).is_empty());
     let _answer = drivers.propose(leader, "for all");
     assert!(drivers.run(5 * SECOND, caught_up));
+
     drivers.run(20 * SECOND, |_| false);
     assert!(all(&drivers), "they are not promoted");
     assert_eq!(committed(&drivers, leader).incoming.len(), 3);
@@ -101,17 +104,20 @@ fn a_removed_node_is_not_added_and_reported_once() {
     let node = drivers.start_another();
     let who = me(&drivers, node);
     assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, leader, who)));
+
     let through = change(&mut drivers, leader, Change::Remove(node));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let mut events = drivers.node(leader).context.events.listen();
     drivers.run(20 * SECOND, |_| false);
     assert_eq!(told(&mut events), [], "as it was");
+
     wipe(&mut drivers, node);
     drivers.run(20 * SECOND, |_| false);
     assert!(committed(&drivers, leader).learners.is_empty());
     let first = told(&mut events);
     let wiped = me(&drivers, node);
     assert!(matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped), "{first:?}");
+
     for isolated in [true, false] {
         drivers.hub.isolate(node, isolated);
         drivers.run(3 * SECOND, |_| false);

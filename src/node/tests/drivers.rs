@@ -290,6 +290,7 @@ impl<S: StateMachine> Node<S> {
         {
             self.snapshotter.push(job);
         }
+
         while !self.snapshotter.is_idle() {
             if let Some(event) = self.snapshotter.step() {
                 if let SnapshotEvent::Exported(export) = &event {
@@ -345,11 +346,13 @@ impl<S: StateMachine> Drop for Drivers<S> {
         for node in &mut self.nodes {
             drop(node.take_if(failed));
         }
+
         for node in self.nodes.iter_mut().flatten() {
             self.hub.isolate(node.context.me.node, false);
             (node.disk_stalls, node.room_stalls) = (false, false);
             (node.pace, node.apply_pace, node.next_work) = (0, 0, 0);
         }
+
         let mut resting: BTreeMap<NodeId, Resting> = BTreeMap::new();
         let rested = self.run(REST, |drivers| {
             let looked = drivers.nodes.iter().flatten().map(|node| {
@@ -470,6 +473,7 @@ impl<S: StateMachine> Drivers<S> {
                 ..SnapshotOptions::default()
             },
         };
+
         edit(&mut drivers.snapshots);
         (1..=nodes as NodeId).for_each(|node| drivers.start(node));
         drivers
@@ -489,12 +493,14 @@ impl<S: StateMachine> Drivers<S> {
             dialled: Arc::clone(&dialled),
             alternatives: Arc::clone(&alternatives),
         };
+
         let setup = (id, self.founders, self.now);
         let (jobs, snapshot_jobs) = mpsc::channel();
         let folder = SnapshotFolder::new(log.files());
         let sink = Box::new(move |job| drop(jobs.send(job)));
         let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
         let node = OneThread::start(log, (self.machine)(), inbox, setup, snapshots, plug_in).expect("a state");
+
         self.nodes[id as usize - 1] = Some(Node {
             observer: DriverObserver::new(&node.driver),
             node,
@@ -607,6 +613,7 @@ impl<S: StateMachine> Drivers<S> {
             if self.now < node.next_turn {
                 continue;
             }
+
             if !node.disk_stalls {
                 while node.stepper.run(Lane::Sync) {}
                 node.work_on_snapshots();
@@ -617,6 +624,7 @@ impl<S: StateMachine> Drivers<S> {
                 node.prepared_at = self.now;
                 while node.stepper.run(Lane::Prepare) || node.stepper.run(Lane::Warm) {}
             }
+
             let mut queues = Queues::default();
             node.context.inbox.take(&mut queues);
             if let Some(link) = &mut node.link {
@@ -625,6 +633,7 @@ impl<S: StateMachine> Drivers<S> {
             if queues.is_empty() && self.now < node.deadline {
                 continue;
             }
+
             if let Some(time) = node.sync_time {
                 queues.log.iter_mut().for_each(|event| event.set_sync_time(time));
             }

@@ -31,6 +31,7 @@ fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
     drivers.run(SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");
     let before = drivers.node(leader).context.published().last.index;
+
     for node in 1..=3 {
         drivers.node_mut(node).disk_stalls = sync == SyncPolicy::Sync;
         drivers.node(node).sent.lock().expect("sent").clear();
@@ -39,6 +40,7 @@ fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
     let answer = drivers.propose(leader, "x");
     // Shorter than an election timeout, so that nothing but the proposal goes on.
     drivers.run(100_000, |_| false);
+
     Stalled { drivers, leader, answer, before, syncs }
 }
 
@@ -89,6 +91,7 @@ fn a_late_answer_to_a_read_counts() {
     let (mut drivers, leader) = led();
     let (from, node) = (drivers.node(leader).context.me, leader % 3 + 1);
     let term = drivers.node(leader).context.published().term;
+
     // What it says goes nowhere, and what it hears comes from here.
     drivers.hub.isolate(node, true);
     drivers.node(node).sent.lock().expect("sent").clear();
@@ -97,6 +100,7 @@ fn a_late_answer_to_a_read_counts() {
         drivers.node(node).context.inbox.enqueue(|queues| queues.network.push(event));
         drivers.run(25_000, |_| false);
     };
+
     let (reply, mut answer) = oneshot::channel();
     let deadline = drivers.now + 5 * SECOND;
     drivers.node(node).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
@@ -105,6 +109,7 @@ fn a_late_answer_to_a_read_counts() {
             Heartbeat { term, epoch: 1, seq, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
         hears(&mut drivers, Message::Heartbeat(heartbeat));
     }
+
     let asked = |(_, message): &(NodeId, Message)| match message {
         Message::ReadIndex(ask) => Some(ask.id),
         _ => None,
@@ -112,6 +117,7 @@ fn a_late_answer_to_a_read_counts() {
     let sent = drivers.node(node).sent.lock().expect("sent").clone();
     let asked: Vec<_> = sent.iter().filter_map(asked).collect();
     assert_eq!(asked.len(), 3, "again after two heartbeats without an answer");
+
     let (id, index) = (asked[0], Some(1));
     hears(&mut drivers, Message::ReadIndexReply(ReadIndexReply { term, id, index }));
     assert_eq!(answer.try_recv(), Ok(Ok(1)));
@@ -125,6 +131,7 @@ fn waiting_reads_are_limited() {
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     (1..=3).for_each(|node| drivers.hub.isolate(node, true));
     assert!(drivers.run(5 * SECOND, |drivers| { drivers.node(1).context.published().leader.is_none() }));
+
     let deadline = drivers.now + 60 * SECOND;
     let mut answers = Vec::new();
     for _ in 0..=limits::MAX_SUBMITTED / AT_ONCE {
@@ -136,6 +143,7 @@ fn waiting_reads_are_limited() {
         }
         drivers.run(1_000, |_| false);
     }
+
     let refused: Vec<_> = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()).collect();
     assert_eq!(refused.len(), AT_ONCE);
     let full = |answer: &_| matches!(answer, Err(ReadError::Overloaded { .. }));
@@ -171,6 +179,7 @@ fn no_vote_leaves_before_it_is_durable() {
         drivers.node_mut(*node).disk_stalls = true;
         drivers.node(*node).sent.lock().expect("sent").clear();
     }
+
     drivers.run(3 * SECOND, |_| false);
     let votes = |drivers: &Drivers| {
         let of = |node: &NodeId| {
@@ -183,6 +192,7 @@ fn no_vote_leaves_before_it_is_durable() {
     };
     assert_eq!(votes(&drivers), 0, "a term or vote was told before it was durable");
     assert!(drivers.leader().is_none_or(|who| who == leader));
+
     others.iter().for_each(|node| drivers.node_mut(*node).disk_stalls = false);
     assert!(drivers.run(3 * SECOND, |drivers| { drivers.leader().is_some_and(|who| who != leader) }));
     assert!(votes(&drivers) > 0);
@@ -261,12 +271,14 @@ fn uncommitted_bytes_are_limited() {
     for node in (1..=3).filter(|node| *node != leader) {
         drivers.node_mut(node).disk_stalls = true;
     }
+
     let large = "x".repeat(MIB);
     let mut answers = Vec::new();
     for _ in 0..80 {
         answers.push(drivers.propose(leader, &large));
         drivers.run(5_000, |_| false);
     }
+
     let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()).inspect(|outcome| {
         assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
     });
@@ -283,6 +295,7 @@ fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
         for node in 1..=3 {
             drivers.node_mut(node).disk_stalls = node != leader;
         }
+
         let large = "x".repeat(1 << 20);
         let mut answers = Vec::new();
         for nth in 0..mebibytes {
@@ -290,11 +303,13 @@ fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
             answers.push(drivers.propose(leader, &large));
             drivers.run(1_000, |_| false);
         }
+
         for node in 1..=3 {
             let node = drivers.node_mut(node);
             (node.disk_stalls, node.room_stalls) = (false, false);
         }
         drivers.run(3 * SECOND, |_| false);
+
         let outcomes = answers.iter_mut().map(|answer| answer.try_recv().expect("answered"));
         let errors = Vec::from_iter(outcomes.filter_map(Result::err));
         assert_eq!(errors.is_empty(), all_succeed, "{errors:?}");
@@ -312,9 +327,11 @@ fn refusals_name_a_disk_that_does_not_answer() {
         (drivers.node_mut(1).disk_stalls, drivers.node_mut(1).room_stalls) = (true, room_stalls);
         drop(drivers.propose(1, "x"));
         drivers.run(SECOND, |_| false);
+
         let large = "x".repeat(1 << 20);
         let mut answers: Vec<Answer> = (0..80).map(|_| drivers.propose(1, &large)).collect();
         drivers.run(6 * SECOND, |_| false);
+
         let outcomes = answers.iter_mut().map(|answer| answer.try_recv());
         let mut refused = 0;
         for outcome in outcomes.map(|outcome| outcome.expect("its time is over")) {
@@ -337,6 +354,7 @@ fn a_proposal_without_room_expires_and_is_not_applied() {
     let (mut drivers, leader) = led();
     drivers.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
+
     // The proposals' deadline comes before the leader takes its disk to hang.
     let propose = |_| {
         let (reply, answer) = oneshot::channel();
@@ -345,6 +363,7 @@ fn a_proposal_without_room_expires_and_is_not_applied() {
     };
     let mut answers: Vec<Answer> = (0..24).map(propose).collect();
     drivers.run(2 * SECOND, |_| false);
+
     let outcomes: Vec<_> = answers.iter_mut().map(|answer| answer.try_recv()).collect();
     let applied = outcomes.iter().filter(|outcome| matches!(outcome, Ok(Ok(_)))).count();
     let late = outcomes.iter().filter(|outcome| **outcome == Ok(Err(ProposeError::Deadline)));
@@ -362,6 +381,7 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     for node in 1..=3 {
         drivers.node_mut(node).disk_stalls = true;
     }
+
     let large = "x".repeat(1 << 20);
     let (mut appended, mut waited) = (0, 0);
     for nth in 0..24 {
@@ -379,6 +399,7 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
             other => panic!("{nth}: {other:?}"),
         }
     }
+
     assert!(appended > 0 && waited > 0, "{appended} and {waited}");
 }
 

@@ -48,6 +48,7 @@ fn a_member_with_a_higher_limit_stops_no_other() {
     drivers.options.max_entry_bytes = 128 << 10;
     drivers.start(other);
     drivers.pass(SECOND);
+
     let (reply, mut refused) = oneshot::channel();
     let payload = encode::<Journal>(None, &command).expect("a command");
     drivers.pass_on(other, EntryKind::Command, payload, reply);

@@ -46,9 +46,11 @@ impl Transfer {
         drivers.run(2 * SECOND, |_| false);
         let leader = drivers.leader().expect("a leader");
         let learner = drivers.start_another();
+
         let mut transfer = Self { drivers, leader, learner };
         transfer.commit(100, SMALL);
         transfer.compact();
+
         let member = MemberInfo {
             replica: transfer.drivers.node(learner).context.me,
             peer_address: "learner".into(),
@@ -59,6 +61,7 @@ impl Transfer {
             changes: vec![Change::AddLearner(member)],
             reply: oneshot::channel().0,
         });
+
         assert_eq!(transfer.exports_after(2), [true]);
         let counters = transfer.drivers.node(leader).driver.snapshot_counters();
         assert!(counters.chunks_sent > 0);
@@ -118,14 +121,17 @@ fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     let mut transfer = Transfer::begin(1, 0);
     let (leader, learner) = (transfer.leader, transfer.learner);
     let installed = |drivers: &Drivers<Store>| drivers.node(learner).driver.snapshot_counters().installed;
+
     for _ in 0..3 {
         transfer.commit(1, SMALL);
         transfer.compact();
         assert_eq!(transfer.exports_after(20), [true]);
     }
     assert_eq!(installed(&transfer.drivers), 0, "it is still under way");
+
     assert!(transfer.drivers.run(60 * SECOND, |drivers| installed(drivers) > 0));
     assert_eq!(transfer.exports_after(1), [false]);
+
     let state = |node| {
         let applied = transfer.drivers.node(node).applied();
         (applied.id, applied.digest)
@@ -187,6 +193,7 @@ fn an_export_is_replaced_once_few_entries_exceed_the_size_of_the_log() {
 fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
     let mut transfer = Transfer::begin(3, 0);
     let (drivers, first) = (&mut transfer.drivers, transfer.leader);
+
     drivers.hub.isolate(first, true);
     drivers.snapshots.send_bytes_per_second = 1 << 20;
     for other in (1..=3).filter(|node| *node != first) {
@@ -195,10 +202,12 @@ fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
     }
     drivers.run(2 * SECOND, |_| false);
     transfer.leader = drivers.leader().expect("a leader");
+
     transfer.commit(1, SMALL);
     transfer.compact();
     transfer.leader = first;
     assert_eq!(transfer.exports_after(1), [true]);
+
     transfer.drivers.hub.isolate(first, false);
     assert_eq!(transfer.exports_after(2), [false]);
     let counters = transfer.drivers.node(first).driver.snapshot_counters();
@@ -233,15 +242,18 @@ fn a_receiver_without_room_holds_neither_an_export_nor_the_log() {
         transfer.drivers.node(transfer.learner).context.inbox.enqueue(|queues| queues.snapshots.push(event));
         let given_up = transfer.exports_after(2);
         assert!(!given_up.contains(&true));
+
         transfer.commit(1, SMALL);
         transfer.compact();
         let status = transfer.drivers.node(transfer.leader).context.status();
         assert_eq!(status.log_start.index, status.applied_index);
         assert_eq!(transfer.exports_after(pause - 4), given_up);
+
         transfer.assert_advice(transfer.leader, "node 2 has no room for an export: its disk");
         transfer.assert_advice(transfer.learner, "this node has no room for an export: its disk");
         assert_eq!(transfer.exports_after(3).last(), Some(&true));
     }
+
     transfer.abandon();
 }
 

@@ -57,13 +57,16 @@ fn a_node_that_cannot_read_committed_entries_fails() {
         let mut answer = drivers.propose(leader, &large);
         assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
     }
+
     let other = leader % 3 + 1;
     drivers.crash(other, Crash::Kill);
     drivers.start(other);
     drivers.disks[other as usize - 1].fail_reads();
     drivers.run(SECOND, |_| false);
+
     let why = failure(&mut drivers, other).expect("it has failed");
     assert!(why.contains("cannot read committed entries"), "{why}");
+
     let mut answer = drivers.propose(leader, "the others go on");
     assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
 }
@@ -81,11 +84,13 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
         let mut answer = drivers.propose(leader, &large);
         assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
     }
+
     let last = drivers.node(leader).context.published().last;
     drivers.node(leader).sent.lock().expect("sent").clear();
     drivers.disks[leader as usize - 1].fail_reads();
     drivers.hub.isolate(behind, false);
     drivers.run(SECOND / 10, |_| false);
+
     let why = failure(&mut drivers, leader).expect("it has failed");
     assert!(why.contains(&format!("cannot read entries for node {behind}")), "{why}");
     assert_ne!(drivers.node(leader).context.published().role, RaftRole::Leader);
@@ -98,6 +103,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
             );
         }
     }
+
     let mut late = drivers.propose(leader, "late");
     let late = outcome(&mut drivers, SECOND, &mut late);
     assert!(matches!(late, Some(Err(ProposeError::Failed(_)))));
@@ -118,8 +124,10 @@ fn a_new_leader_answers_reads_that_waited_there() {
         drivers.run(1_000, |_| false);
         answer
     };
+
     drivers.hub.isolate(leader, true);
     let mut answers: Vec<_> = (0..4).map(|_| read(&mut drivers)).collect();
+
     let (term, last) = {
         let published = drivers.node(next).context.published();
         (published.term, published.last)
@@ -129,6 +137,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     let event = arrival(drivers.node(leader).context.me, Message::TimeoutNow(urge), EntryBatch::default());
     drivers.node(next).context.inbox.enqueue(|queues| queues.network.push(event));
     assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
+
     answers.push(read(&mut drivers));
     drivers.run(SECOND, |_| false);
     for mut answer in answers {
@@ -146,12 +155,14 @@ fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
             let done = outcome(&mut drivers, SECOND, &mut answer);
             assert_eq!(done, Some(Ok(nth + 1)));
         }
+
         // The rest is committed, and handed to a state machine that gets to none of it.
         drivers.node_mut(leader).next_work = u64::MAX;
         let mut rest: Vec<Answer> = (applied..5).map(|nth| drivers.propose(leader, &format!("{nth}"))).collect();
         drivers.run(SECOND, |_| false);
         assert!(rest.iter_mut().all(|one| one.try_recv().is_err()));
         assert!(drivers.node(leader).context.commit_index() >= 7);
+
         drivers.crash(leader, Crash::PowerCut);
         drivers.start(leader);
         let all = ["0", "1", "2", "3", "4"];
@@ -306,6 +317,7 @@ fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
         Box::new(|_| Ok(Err(LoadError::OtherCluster))),
         Box::new(|_| Ok(Err(LoadError::SessionsCutShort))),
     ];
+
     for put in puts {
         let (mut job, hears) = restore(5, Ok(()));
         if let ApplyJob::Restore(restoring) = &mut job {
@@ -314,6 +326,7 @@ fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
         let _ = applier.run(job);
         assert!(matches!(hears.try_recv(), Ok(Err(_))));
     }
+
     let shown = alone.shows();
     assert_eq!(shown, (0, vec![]), "a part is nothing to show");
 }
@@ -330,6 +343,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let job = alone.job(1, &["a", "b"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
+
     for (first, commands) in [(1, &["a", "b"][..]), (2, &["b"]), (4, &["d"])] {
         let alone = Alone::new();
         let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
@@ -338,6 +352,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
         assert_eq!(why, format!("entry {first} came after 2"));
         assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
     }
+
     let job = alone.job(3, &["c", "half", "e"]);
     let why = applier.run(job).expect_err("it panics").to_string();
     assert!(why.contains("cannot apply entry 4"), "{why}");
@@ -425,8 +440,10 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
         for job in work {
             jobs.send(job).expect("the thread lives");
         }
+
         let why = reported(&alone.context).expect("it is reported");
         assert!(why.starts_with(reason), "{why}");
+
         jobs.send(history(&["a", poison])).expect("the thread lives");
         jobs.send(ApplyJob::Stop).expect("the thread lives");
         let end = Instant::now() + Duration::from_secs(20);
@@ -434,6 +451,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(*alone.context.stopped.borrow(), "the node can be shut down");
+
         let lost = (2..=5).map(unknown);
         let expected: Vec<_> = std::iter::once(Some(Ok(1))).chain(lost).collect();
         assert_eq!(alone.outcomes(), expected, "{poison}");
@@ -478,6 +496,7 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
             })
         })
         .collect();
+
     let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     for index in 1..=ENTRIES {
         assert_eq!(applier.run(replay(index, &["a"])), Ok(()));
@@ -529,6 +548,7 @@ fn the_applier_has_dropped_the_context_when_it_reports_the_stop() {
             self.1.send(self.0.strong_count()).expect("the test waits");
         }
     }
+
     let alone = Alone::new();
     let before = Arc::strong_count(&alone.context);
     let (counts, counted) = mpsc::channel();
@@ -536,6 +556,7 @@ fn the_applier_has_dropped_the_context_when_it_reports_the_stop() {
     let mut stopped = alone.context.stopped.subscribe();
     let mut changed = std::pin::pin!(stopped.changed());
     assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(ApplyJob::Stop).expect("the thread lives");
@@ -553,11 +574,13 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     while alone.context.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
     }
+
     // The first read comes while the second entry takes its time.
     let mut long = vec!["b"; LAST as usize - 1];
     long[0] = "nap 1000";
     jobs.send(replay(2, &long)).expect("the thread lives");
     std::thread::sleep(Duration::from_millis(100));
+
     let mut seen = alone.context.applied::<Journal>().id.index;
     assert!(seen < LAST, "it waited for all of the work");
     while seen < LAST {
@@ -567,6 +590,7 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
         assert!(index >= seen, "{index} after {seen}");
         seen = index;
     }
+
     jobs.send(ApplyJob::Stop).expect("the thread lives");
 }
 
@@ -577,6 +601,7 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(replay(1, &["a"])).expect("the thread lives");
+
     let (begin, begun) = mpsc::channel();
     let freeze = ApplyJob::Freeze(Box::new(move |_| {
         begin.send(()).expect("the test waits");
@@ -584,6 +609,7 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     }));
     jobs.send(freeze).expect("the thread lives");
     begun.recv().expect("it is being frozen");
+
     let (tell, told) = mpsc::channel();
     let context = Arc::clone(&alone.context);
     std::thread::spawn(move || tell.send(context.applied::<Journal>().id.index));
@@ -600,12 +626,14 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
         assert!(outcomes.iter().all(Option::is_some), "{outcomes:?}");
         // What panics only when it is looked at.
         drivers.applied(leader);
+
         let why = failure(&mut drivers, leader).expect("it has failed");
         assert!(why.contains("the state machine"), "{why}");
         if poison == "blind" {
             // No entry that could be skipped.
             assert_ne!(drivers.node(leader).context.published().role, RaftRole::Leader);
         }
+
         let mut later = drivers.propose(leader, "later");
         let later = outcome(&mut drivers, SECOND, &mut later);
         assert!(matches!(later, Some(Err(ProposeError::Failed(_)))), "{later:?}");
@@ -622,11 +650,13 @@ fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
         answers.push(drivers.propose(leader, command));
         drivers.run(SECOND / 10, |_| false);
     }
+
     drivers.disks[leader as usize - 1].fail_sync(0, SyncFault::Keep);
     answers.push(drivers.propose(leader, "c"));
     let why = failure(&mut drivers, leader);
     assert!(why.is_some(), "its log is broken");
     drivers.run(6 * SECOND, |_| false);
+
     let outcomes: Vec<_> = answers.iter_mut().map(|one| one.try_recv().ok()).collect();
     let given_up = |outcome: &Option<Outcome>| matches!(outcome, Some(Ok(_) | Err(ProposeError::Unknown { .. })));
     assert!(outcomes.iter().all(given_up), "{outcomes:?}");

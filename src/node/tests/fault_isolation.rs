@@ -83,11 +83,13 @@ fn a_leader_with_a_full_disk_gives_up_leadership_despite_its_priority() {
     let (mut drivers, full) = led_with_small_logs();
     update(&mut drivers, full, full, |member| member.priority = 5);
     drivers.set_full(&[full], true);
+
     // Only the largest commands are refused, so the node keeps up as a follower.
     let large = "x".repeat(120_000);
     assert!((0..100).any(|_| drivers.command(full, &large).is_err()));
     let another = |drivers: &Drivers| drivers.leader().is_some_and(|leader| leader != full);
     assert!(drivers.run(2 * SECOND, another));
+
     let leader = drivers.leader_soon();
     let term = drivers.term(leader);
     drivers.pass(30 * SECOND);
@@ -157,6 +159,7 @@ fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
         drivers.command(leader, &"x".repeat(60_000)).expect("a quorum");
     }
     drivers.pass(8 * SECOND);
+
     assert_eq!(drivers.stale(full), Some(Stale::Behind));
     assert!(drivers.advice(full).contains("this node lags by"));
     let advice = drivers.advice(leader);
@@ -231,15 +234,18 @@ fn a_node_that_returns_has_to_catch_up_like_one_that_starts() {
         let (mut drivers, leader) = led();
         let late = if leads { leader } else { others(leader)[0] };
         let back = drivers.now + away;
+
         drivers.hub.isolate(late, true);
         drivers.node_mut(late).next_turn = if paused { back } else { 0 };
         drivers.node_mut(late).next_work = back + 2 * SECOND;
         drivers.pass(away);
         let leader = drivers.leader().expect("a leader");
         drivers.command(leader, "missed").expect("a quorum");
+
         drivers.hub.isolate(late, false);
         let follows = |drivers: &Drivers| drivers.node(late).driver.core().leader() == Some(leader);
         assert!(drivers.run(SECOND, follows));
+
         let caught_up = |drivers: &Drivers| drivers.has_caught_up(late);
         let case = format!("leads: {leads}, paused: {paused}, for {away}");
         assert!(!caught_up(&drivers), "{case}");
@@ -273,13 +279,16 @@ fn an_idle_digest_is_noted_at_the_index_of_its_state() {
         let applied = drivers.node(slow).applied();
         (drivers.node(slow).context.applied_index(), applied.digest)
     };
+
     drivers.node_mut(slow).next_work = drivers.now + 2 * SECOND;
     drivers.pass(SECOND);
     drivers.command(leader, "second").expect("committed");
     drivers.pass(SECOND / 2);
+
     let context = &drivers.node(slow).context;
     let indexes = (context.applied_index(), context.commit_index());
     assert_eq!(indexes, (index, index + 1));
+
     drivers.pass(SECOND);
     let sent = drivers.node(slow).sent.lock().expect("sent").clone();
     let reported = sent.iter().rev().find_map(|(_, message)| match message {
@@ -311,6 +320,7 @@ fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
         drivers.command(leader, "lost").expect("committed");
     }
     drivers.pass(SECOND);
+
     drivers.crash(restored, Crash::Kill);
     drivers.disks[restored as usize - 1] = copy;
     drivers.start(restored);
@@ -324,6 +334,7 @@ fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
     drivers.start(restored);
     assert!(repairing(&drivers));
     assert!(drivers.run(2 * SECOND, |drivers| !repairing(drivers)));
+
     drivers.crash(leader, Crash::Kill);
     assert_eq!(drivers.command(other, "it counts again"), Ok(6));
     drivers.pass(SECOND);
@@ -336,6 +347,7 @@ fn time_in_which_the_leader_commits_nothing_does_not_count_against_sessions() {
     for only_followers in [true, false] {
         let (mut drivers, leader) = led_with_small_logs();
         let (session, term) = (drivers.session(leader), drivers.term(leader));
+
         drivers.set_full(&others(leader), true);
         drivers.set_full(&[leader], !only_followers);
         drivers.fill(leader);
@@ -345,10 +357,12 @@ fn time_in_which_the_leader_commits_nothing_does_not_count_against_sessions() {
             assert!(drivers.command(leader, "during the outage").is_err());
         }
         assert_eq!(drivers.term(leader), term);
+
         drivers.set_full(&[leader], false);
         drivers.pass(2 * SECOND);
         drivers.set_full(&[1, 2, 3], false);
         drivers.pass(3 * SECOND);
+
         assert!(drivers.use_session(session, 1).is_ok(), "{only_followers}");
         assert_eq!(drivers.term(leader), term);
     }
@@ -359,6 +373,7 @@ fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
     let (mut drivers, leader) = led();
     let session = drivers.session(leader);
     drivers.command(leader, "due").expect("committed");
+
     for follower in others(leader) {
         drivers.node_mut(follower).disk_stalls = true;
     }
@@ -367,6 +382,7 @@ fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
     let paused_at = last(&drivers);
     drivers.pass(20 * SECOND);
     assert_eq!(last(&drivers), paused_at);
+
     for follower in others(leader) {
         drivers.node_mut(follower).disk_stalls = false;
     }

@@ -111,12 +111,14 @@ fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
     drivers.node_mut(leader).next_work = Micros::MAX;
     let mut answers: Vec<_> = (0..3000).map(|_| drivers.ask(follower, "many")).collect();
     drivers.run(5 * MILLISECOND, |_| false);
+
     let sent = drivers.node(leader).sent.lock().expect("sent").clone();
     let counts = sent.iter().filter_map(|(to, message)| match message {
         Message::Append(append) if *to == follower => Some(append.count),
         _ => None,
     });
     assert_eq!(counts.collect::<Vec<_>>(), [3000]);
+
     while drivers.node_mut(leader).work() {}
     let inbox = &drivers.node(leader).context.inbox;
     assert_eq!(inbox.enqueue(|queues| queues.peer_answers.len()), 3000);
@@ -188,6 +190,7 @@ fn a_forwarded_response_arrives_whatever_its_size() {
     let mut drivers = Drivers::of(|| Filler, 3, options, |_| ());
     drivers.run(3_000_000, |_| false);
     let follower = drivers.leader().expect("a leader") % 3 + 1;
+
     for awaits_local_apply in [true, false] {
         for len in [0, 1, MAX_FRAME_BODY, MAX_FRAME_BODY + 1] {
             let (reply, mut answer) = oneshot::channel::<Result<Vec<u8>, _>>();
@@ -197,6 +200,7 @@ fn a_forwarded_response_arrives_whatever_its_size() {
             (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);
             drivers.submit(follower, proposal);
             drivers.run(MILLISECOND, |_| false);
+
             let response = answer.try_recv().expect("it is answered");
             assert_eq!(response.map(|bytes| bytes.len()), Ok(len));
         }
@@ -243,12 +247,14 @@ fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
         let mut answer = drivers.propose(leader, &command);
         assert_eq!(drivers.settle(&mut answer), Ok(count));
     }
+
     let waiting = |drivers: &Drivers| {
         let log = drivers.node(hanging).driver.log();
         log.last().index - log.durable()
     };
     drivers.run(1_000_000, |_| false);
     assert!((4..=5).contains(&waiting(&drivers)), "one window");
+
     let (index, time) = (drivers.node(hanging).driver.log().last().index, drivers.now);
     let term = drivers.node(leader).driver.core().term();
     let from = drivers.node(leader).context.me;
@@ -268,6 +274,7 @@ fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
         drivers.run(MILLISECOND, |_| false);
     }
     assert_eq!(waiting(&drivers), 8);
+
     drivers.node_mut(hanging).disk_stalls = false;
     assert!(drivers.run(1_000_000, |drivers| drivers.applied(hanging).len() == 12));
 }

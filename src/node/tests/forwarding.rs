@@ -93,6 +93,7 @@ fn sessions_work_through_a_follower() {
     let (mut drivers, leader, follower) = started();
     let mut opened = drivers.ask_for_session(follower);
     let session = drivers.settle(&mut opened).expect("opened");
+
     let at = |seq, floor| InSession { session, seq, floor };
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     for node in [follower, third.expect("of three"), leader] {
@@ -100,6 +101,7 @@ fn sessions_work_through_a_follower() {
         assert_eq!(drivers.settle(&mut answer), Ok(1), "the first answer at {node}");
     }
     assert_eq!(drivers.applied(leader), ["one"]);
+
     let refused = |drivers: &mut Drivers, at| {
         let mut answer = drivers.ask_in(follower, Some(at), "no");
         match drivers.settle(&mut answer) {
@@ -107,6 +109,7 @@ fn sessions_work_through_a_follower() {
             other => panic!("{other:?}"),
         }
     };
+
     let far = SessionRefusal::TooFarAhead { floor: 1, window: 256 };
     assert_eq!(refused(&mut drivers, at(257, 1)), far);
     let mut answer = drivers.ask_in(follower, Some(at(5, 5)), "five");
@@ -135,6 +138,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     let (mut drivers, leader, follower) = started();
     let mut before = drivers.ask(follower, "before");
     assert_eq!(drivers.settle(&mut before), Ok(1));
+
     // The next proposal gets as far as the leader's log, and no further.
     drivers.node_mut(leader).disk_stalls = true;
     for other in (1..=3).filter(|node| *node != leader) {
@@ -142,6 +146,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     }
     let mut answer = drivers.ask(follower, "between");
     drivers.run(SECOND / 50, |_| false);
+
     drivers.hub.isolate(leader, true);
     for other in (1..=3).filter(|node| *node != leader) {
         drivers.node_mut(other).disk_stalls = false;
@@ -150,8 +155,10 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     assert!(drivers.run(10 * SECOND, elsewhere));
     drivers.hub.isolate(leader, false);
     drivers.node_mut(leader).disk_stalls = false;
+
     let told = drivers.settle(&mut answer).expect_err("its outcome is unknown");
     assert!(matches!(told, ProposeError::Unknown { .. }), "{told}");
+
     drivers.run(SECOND, |_| false);
     let now = drivers.leader_soon();
     let applied = drivers.applied(now);
@@ -164,6 +171,7 @@ fn an_unreadable_entry_does_not_enter_the_log() {
     let (mut drivers, leader, _) = started();
     let sealed = |command: &[u8]| Bytes::from([&[1, 0], command].concat());
     let large = sealed(&vec![b'x'; crate::config::limits::MAX_COMMAND]);
+
     for (kind, payload) in [
         (EntryKind::Command, sealed(&[0xff, 0xfe])),
         (EntryKind::Command, Bytes::from_static(&[9, 0, b'a'])),
@@ -178,6 +186,7 @@ fn an_unreadable_entry_does_not_enter_the_log() {
         let told = drivers.settle(&mut told);
         assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
     }
+
     let mut told = drivers.hand_in(leader, EntryKind::Command, sealed(b"fine"));
     let told = drivers.settle(&mut told);
     assert!(matches!(told, Ok(ForwardOutcome::Applied { .. })), "{told:?}");
@@ -205,8 +214,10 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
         drivers.submit(follower, proposal);
         answer
     };
+
     let mut answer = ask(&drivers, "expired", 0);
     assert_eq!(drivers.settle(&mut answer), Err(ProposeError::Deadline));
+
     (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = true);
     // A part of its time passes before the follower sees it.
     let begun = drivers.now;
@@ -215,6 +226,7 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     let told = drivers.settle(&mut answer);
     assert!(matches!(told, Err(ProposeError::Unknown { .. })), "{told:?}");
     assert_eq!(drivers.now - begun, 70_000);
+
     (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
     drivers.run(SECOND, |_| false);
     assert_eq!(drivers.applied(leader), ["slow"]);
@@ -238,6 +250,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
     assert_eq!(drivers.settle(&mut answer), Ok(1));
     drivers.run(SECOND, |drivers| drivers.applied(follower).len() == 1);
     let last = drivers.node(leader).context.published().last;
+
     for node in 1..=3 {
         let mut told = drivers.hand_in(node, EntryKind::System, STATUS_QUERY);
         let told = told_status(drivers.settle(&mut told));
@@ -245,11 +258,13 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
         let leads = told.role() == crate::proto::Role::Leader;
         assert_eq!((leads, told.peers.len()), (node == leader, 2));
     }
+
     // As a release that knows no question at all answers this one.
     let newer = Bytes::from_static(&[0, 255]);
     let mut told = drivers.hand_in(follower, EntryKind::System, newer);
     let told = drivers.settle(&mut told);
     assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
+
     drivers.run(SECOND, |_| false);
     assert_eq!(drivers.node(leader).context.published().last, last);
 }
@@ -271,8 +286,10 @@ fn a_query_is_sent_to_connected_members_only() {
         drivers.node(leader).context.inbox.enqueue(|queues| queues.requests.push(Request::Query(follower, question)));
         answer
     };
+
     let mut answer = ask(&drivers);
     assert_eq!(told_status(drivers.settle(&mut answer)).node_id, follower);
+
     drivers.hub.isolate(follower, true);
     drivers.run(SECOND / 50, |_| false);
     let mut answer = ask(&drivers);
@@ -286,9 +303,11 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
         let mut told = drivers.hand_in(node, EntryKind::System, STATUS_QUERY);
         told_status(drivers.settle(&mut told))
     };
+
     // A read makes the digest known.
     let digest = drivers.node(follower).applied().digest;
     assert_eq!(status_of(&mut drivers, follower).digest, format!("{digest:032x}"));
+
     drivers.node_mut(follower).next_work = u64::MAX;
     let before = drivers.node(follower).context.commit_index();
     let mut answer = drivers.propose(leader, "one");
@@ -297,6 +316,7 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     assert!(drivers.run(SECOND, hears));
     let told = status_of(&mut drivers, follower);
     assert!(told.applied_index < told.commit_index, "{told:?}");
+
     let new = drivers.start_another();
     let told = status_of(&mut drivers, new);
     assert_eq!((told.node_id, told.feature_level), (new, 0));
@@ -356,6 +376,7 @@ impl Lined {
 fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
+
     for ticket in 0..50 {
         lined.command(&drivers, follower, ticket);
     }
@@ -368,6 +389,7 @@ fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let apart = encode::<Journal>(None, &"apart".to_owned()).expect("a command");
     lined.ask(&drivers, follower, 60, apart, false);
     drivers.run(SECOND, |_| false);
+
     assert_eq!(lined.known().len(), 61);
     let all: Vec<_> = (0..50).chain([60]).collect();
     assert_eq!(lined.appended(), all, "{:?}", lined.outcomes);
@@ -402,10 +424,12 @@ fn nothing_is_appended_after_a_lost_proposal() {
 fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
+
     for ticket in 0..3 {
         lined.command(&drivers, follower, ticket);
     }
     drivers.run(SECOND, |_| false);
+
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     drivers.transfer(leader, third);
     let heard = |drivers: &Drivers| drivers.node(follower).context.published().leader == third;
@@ -414,6 +438,7 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
         lined.command(&drivers, follower, ticket);
     }
     drivers.run(SECOND, |_| false);
+
     drivers.transfer(third.expect("of three"), Some(follower));
     assert!(drivers.run(10 * SECOND, |drivers| drivers.leader() == Some(follower)));
     drivers.run(SECOND, |_| false);
@@ -421,6 +446,7 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
         lined.command(&drivers, follower, ticket);
     }
     drivers.run(SECOND, |_| false);
+
     lined.known();
     assert_eq!(lined.appended(), Vec::from_iter(0..9), "{:?}", lined.outcomes);
     let expected: Vec<_> = (0..9).map(|ticket| format!("c{ticket}")).collect();
@@ -431,12 +457,14 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
 fn nothing_is_appended_after_an_unknown_outcome() {
     let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
+
     for node in 1..=3 {
         drivers.node_mut(node).disk_stalls = true;
     }
     lined.command(&drivers, follower, 0);
     drivers.run(SECOND / 50, |_| false);
     assert!(lined.known().is_empty(), "it is under way");
+
     drivers.crash(leader, Crash::Kill);
     for node in (1..=3).filter(|node| *node != leader) {
         drivers.node_mut(node).disk_stalls = false;
@@ -444,8 +472,10 @@ fn nothing_is_appended_after_an_unknown_outcome() {
     let elsewhere = |drivers: &Drivers| drivers.leader().is_some_and(|other| other != leader);
     assert!(drivers.run(10 * SECOND, elsewhere));
     drivers.run(SECOND, |_| false);
+
     lined.command(&drivers, follower, 1);
     drivers.run(SECOND, |_| false);
+
     lined.known();
     let unknown = ProposeError::Unknown { index: 0, term: 0 };
     assert_eq!(lined.outcomes.get(&0), Some(&Err(unknown)));

@@ -252,6 +252,7 @@ impl<S: StateMachine> Cluster<S> {
                 Err(error) => tally.unknown += u64::from(error.certainty() != Certainty::NotApplied),
             }
         }
+
         tally.rate /= seconds.end - seconds.start;
         tally
     }

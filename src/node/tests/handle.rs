@@ -110,6 +110,7 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
     let figures = Figures::default();
     let _recorder = metrics::set_default_local_recorder(&figures);
     let node = undriven();
+
     let mut count = 0;
     for (leader, forward, refusal) in [
         (Some(2), false, None),
@@ -126,6 +127,7 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
             assert_eq!(at_once(&mut call), refusal.clone().map(Err), "{nth}");
             let mut queued = take(&node).proposals;
             assert_eq!(queued.len(), usize::from(refusal.is_none()), "{nth}");
+
             if let Some(proposal) = queued.pop() {
                 let latest = node.context().clock.after(MINUTE);
                 assert!((earliest..=latest).contains(&proposal.deadline), "{nth}");
@@ -134,10 +136,12 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
                 proposal.answer(Err(ProposeError::Deadline));
                 assert_eq!(at_once(call), Some(Err(ProposeError::Deadline)), "{nth}");
             }
+
             count += 1;
             assert_eq!(figures.of("propose_duration_seconds", 2), count, "{nth}");
         }
     }
+
     let commands = ["OpenSession", "CloseSession", "KeepAlive", "Noop"];
     for (command, ways) in commands.into_iter().zip([1, 1, 1, 5]) {
         let counted = |outcome| figures.of("proposals_total", format!("2/{command}/{outcome}"));
@@ -155,6 +159,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     let full = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
     let (late, not_kept) = (|| ProposeError::Deadline, SessionRefusal::AnswerNotKept);
     let [nowhere, here, there] = [None, Some(2), Some(1)].map(|leader| move || not_leader(leader));
+
     let mut session = node.resume_session(9, 1);
     for (forward, errors, paused_ms, certainty) in [
         (false, vec![lost(), full(70), there()], 80, Unknown),
@@ -166,6 +171,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
         let (begun, seq) = (Instant::now(), session.next());
         let mut call = pin!(session.propose_with(NOOP, for_a_minute(forward)));
         let mut script = errors.iter();
+
         let error = loop {
             if let Some(result) = at_once(&mut call) {
                 break result.expect_err("no attempt succeeds");
@@ -178,10 +184,12 @@ async fn a_session_repeats_a_command_while_that_can_help() {
             assert_eq!((&attempt.payload, attempt.forward), (&payload, forward));
             attempt.answer(Err(script.next().expect("no more attempts").clone()));
         };
+
         assert_eq!((script.len(), Some(&error.cause)), (0, errors.last()));
         assert_eq!((error.seq, error.certainty), (seq, certainty));
         assert_eq!(begun.elapsed().as_millis(), paused_ms, "{errors:?}");
     }
+
     assert_eq!(session.next(), 6);
 }
 
@@ -196,22 +204,26 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;
     let used = || all - node.context().forward_permits.available_permits();
+
     let mut held = Vec::new();
     for (len, total) in [(0, 1), (256, 2), (257, 4), ((4 << 20) - 1024, all)] {
         submit(len, true).await;
         held.extend(take(&node).proposals);
         assert_eq!(used(), total);
     }
+
     let mut waits = pin!(submit(1, true));
     assert_eq!(at_once(&mut waits), None);
     held.remove(0).answer(Ok(None));
     assert_eq!((at_once(waits), used()), (Some(()), all));
+
     let begun = Instant::now();
     submit(1, true).await;
     let late = take(&node).proposals;
     assert_eq!((begun.elapsed(), late.len()), (MINUTE, 2));
     assert!(late[1].deadline <= node.context().clock.now() && !late[1].has_room());
     assert_eq!(at_once(submit(1, false)), Some(()), "it is not forwarded");
+
     drop((held, late));
     assert_eq!(used(), 0);
 }
@@ -226,6 +238,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         let read = node.read_with(ReadOptions { consistency, deadline });
         read.await.map(|applied| applied.id.index)
     };
+
     let mut applier = Applier::<Router>::alone(node.context_handle());
     for (consistency, lease, asks, last) in [
         (AtLeast(1), None, false, 1),
@@ -238,14 +251,17 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         context.set_commit(if asks { last - 1 } else { last });
         let mut call = pin!(read(consistency));
         assert_eq!(at_once(&mut call), None);
+
         let readers = take(&node).reads;
         assert_eq!(readers.len(), usize::from(asks), "{last}");
         readers.into_iter().for_each(|reader| reader.answer(Ok(last)));
         assert_eq!(at_once(&mut call), None, "{last} is not applied");
+
         context.set_apply_is_behind(asks, last - 1);
         let runs = vec![frame(LogId::new(1, last), EntryKind::Noop, last, &[])];
         assert_eq!(applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         assert_eq!(take(&node).turn, asks, "a driver that waits is woken");
+
         // The reader has to wait for the applier's next job too.
         let busy = context.typed_view::<Router>().current();
         assert_eq!(at_once(&mut call), None);
@@ -253,12 +269,15 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         context.typed_view::<Router>().release();
         assert_eq!(at_once(call), Some(Ok(last)));
     }
+
     context.set_apply_is_behind(true, 4);
     assert!(take(&node).turn, "the applier went on meanwhile");
     assert_eq!([read(Local).await, read(Local).await], [Ok(5), Ok(5)]);
+
     let full = Some(Err(ReadError::Overloaded { retry_after_ms: 10 }));
     let three = [(); 3].map(|()| at_once(read(Linearizable)));
     assert_eq!(three, [None, None, full]);
+
     let labels = ["2/at_least", "2/local", "2/lease", "2/linearizable"];
     assert_eq!(labels.map(|label| figures.of("reads_total", label)), [1, 2, 3, 4]);
 }
@@ -290,9 +309,11 @@ async fn a_stop_ends_leadership_and_every_wait() {
     context.leading.send_replace(Some(1));
     let leadership = node.wait_until_leading().await.expect("it leads");
     let mut watch = node.watch_status();
+
     let [mut forwarded, mut queued] = [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
     let third = node.submit(NOOP, for_a_minute(true)).err();
     assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
+
     let mut named = context.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
     (context.forwarded).named(context.forwarded.ticket(), named);
@@ -328,9 +349,11 @@ fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
         let runs = vec![frame(LogId::new(1, last), kind, time_us, payload)];
         ApplyJob::Entries { runs, last }
     };
+
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
     let service = encode::<Router>(None, &service).expect("a command");
     run(entry(1, EntryKind::Command, 1, &service));
+
     let time_us = 1 << 40;
     run(ApplyJob::Due { time_us });
     let mut due = take(&node).proposals.pop().expect("it is proposed");
@@ -339,6 +362,7 @@ fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     node.context().pending.add(std::iter::once(due));
     run(job);
     assert_eq!(figures.of("leases_expired_total", "2/service"), 1);
+
     let open = SystemEntry::OpenSession.encode();
     run(entry(3, EntryKind::System, time_us, &open));
     assert_eq!(node.sessions(), 1);
@@ -363,6 +387,7 @@ async fn a_call_without_options_has_five_seconds() {
     let (node, five) = (undriven(), Duration::from_secs(5));
     let (context, begun) = (node.context(), Instant::now());
     follow(&node, Some(2));
+
     let earliest = context.clock.after(five);
     at_once(node.read(ReadConsistency::Linearizable));
     at_once(node.propose(NOOP));
@@ -372,8 +397,10 @@ async fn a_call_without_options_has_five_seconds() {
         assert!((earliest..=context.clock.after(five)).contains(&deadline));
     }
     assert!(!proposals[0].forward && proposals[1].forward, "only a session forwards");
+
     assert_eq!(node.skip_entry(7).await, Err(ChangeError::Unknown));
     assert_eq!(node.transfer_leadership(Some(3)).await, Err(TransferError::TimedOut));
+
     // The applier hangs in a command, and there is no view of the one before.
     context.publish_applied(1, 1);
     let handle = node.context_handle();
@@ -384,10 +411,12 @@ async fn a_call_without_options_has_five_seconds() {
         ends.recv().expect_err("the test ends");
     });
     holds.recv().expect("it holds the state");
+
     for consistency in [ReadConsistency::Local, ReadConsistency::AtLeast(1), ReadConsistency::AtLeast(2)] {
         assert_eq!(node.read(consistency).await.err(), Some(ReadError::Deadline));
     }
     assert_eq!(begun.elapsed(), 5 * five);
+
     drop(end);
     applier.join().expect("it ends");
 }
@@ -401,16 +430,20 @@ async fn later_steps_of_a_call_get_only_the_time_that_is_left() {
     let mut read = pin!(node.read_with(ReadOptions { consistency, deadline }));
     let mut session = node.resume_session(9, 1);
     let mut proposes = pin!(session.propose_with(NOOP, for_a_minute(false)));
+
     assert!(at_once(&mut read).is_none() && at_once(&mut proposes).is_none());
     let (end, mut queues) = (clock.after(MINUTE), take(&node));
+
     std::thread::sleep(delay);
     queues.proposals.remove(0).abandon();
     assert!(at_once(&mut proposes).is_none());
+
     sleep(delay).await;
     let before = clock.now();
     assert!(at_once(proposes).is_none());
     let latest = end + (clock.now() - before) + 1000;
     assert!(take(&node).proposals[0].deadline <= latest);
+
     queues.reads.remove(0).answer(Ok(1));
     let begun = Instant::now();
     assert_eq!(read.await.err(), Some(ReadError::Deadline));
@@ -439,6 +472,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     }
     context.published().snapshot = Some(LogId::new(1, 5));
     assert_eq!(at_once(taken), Some(Ok(LogId::new(1, 5))));
+
     context.published().failure = Some("it panicked".into());
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     // Only the state before the failure is left.
@@ -469,6 +503,7 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
         assert!(begun.elapsed() < MINUTE / 2, "node 3 does not connect");
         std::thread::sleep(Duration::from_millis(5));
     }
+
     for (incarnation, waits) in [(3, 0), (4, 1)] {
         let who = ReplicaId::new(3, Incarnation([incarnation; 16]));
         let mut known = [(); 3].map(|()| Configuration::default());

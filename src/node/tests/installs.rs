@@ -51,6 +51,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     drivers.snapshots.keep_for_peers_entries = KEPT;
     restart(&mut drivers, &ALL);
     let (mut drivers, leader) = with_leader(drivers);
+
     let learner = drivers.start_another();
     let member = MemberInfo {
         replica: drivers.node(learner).context.me,
@@ -59,6 +60,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     };
     let added = change(&mut drivers, leader, Change::AddLearner(member));
     assert!(matches!(added, Some(Ok(_))), "{added:?}");
+
     for lagging in [leader % 3 + 1, learner] {
         for behind in [KEPT, KEPT + 1] {
             drivers.run(SECOND, |_| false);
@@ -68,6 +70,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
             let last = context.applied_index();
             context.inbox.request(Request::Snapshot(last));
             drivers.run(SECOND, |_| false);
+
             let start = drivers.node(leader).driver.core().log_start().index;
             let kept = start <= last - behind;
             assert_eq!(kept, behind <= KEPT, "node {lagging} is {behind} behind");
@@ -84,6 +87,7 @@ fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     let away = leader % 3 + 1;
     commit(&mut drivers, leader, "a");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a"])));
+
     drivers.hub.isolate(away, true);
     commit(&mut drivers, leader, "b");
     drivers.compact(&others_than(away));
@@ -92,12 +96,15 @@ fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     let request = Request::Snapshot(context.applied_index());
     context.inbox.request(request);
     drivers.run(SECOND, |_| false);
+
     drivers.come_back(away, &["a", "b"]);
     drivers.node_mut(away).writing_stalls = false;
     drivers.run(SECOND, |_| false);
+
     let in_use = drivers.node(away).driver.in_use();
     let busy = |(what, used): &(&str, usize)| what.contains("snapshot") && *used > 0;
     assert!(!in_use.iter().any(busy), "{in_use:?}");
+
     restart(&mut drivers, &[away]);
     assert!(drivers.run(5 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }
@@ -148,6 +155,7 @@ fn a_stopped_node_has_answered_committed_commands_too() {
     drivers.node_mut(leader).next_work = u64::MAX;
     let large = "x".repeat(1 << 20);
     let mut answers = Vec::new();
+
     for _ in 0..36 {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, &large, reply, 60 * SECOND);
@@ -158,6 +166,7 @@ fn a_stopped_node_has_answered_committed_commands_too() {
         };
         assert!(drivers.run(5 * SECOND, committed));
     }
+
     drivers.stop(leader);
     let told = answers.iter_mut().map(|answer| answer.try_recv());
     let told: Vec<_> = told.map(|answer| answer.expect("answered")).collect();

@@ -231,6 +231,7 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
         let added = drivers.settle(&mut added);
         assert_eq!(added.is_ok(), has_setting, "{added:?}");
     }
+
     let unseen = change(&mut drivers, leader, Change::AddLearner(blank(9)));
     assert!(matches!(unseen, Some(Err(ChangeError::Invalid(why))) if why.contains("`large_commands`")));
 }
@@ -249,12 +250,15 @@ fn a_follower_keeps_an_append_while_its_log_prepares_room_but_not_for_ever() {
     drivers.node_mut(slow).room_stalls = true;
     drivers.node_mut(hanging).room_stalls = true;
     take_sent(&drivers, leader, slow);
+
     let payload = payload(ABOVE_WINDOW);
     let [.., mut last] = [(); 5].map(|()| propose(&drivers, leader, payload.clone()));
     drivers.pass(SECOND);
+
     let keeps =
         |drivers: &Drivers, node| !(drivers.node(node).driver.in_use()).contains(&("appends that wait for room", 0));
     assert!(keeps(&drivers, slow) && keeps(&drivers, hanging));
+
     drivers.node_mut(slow).room_stalls = false;
     assert_eq!(drivers.settle(&mut last), Ok(5));
     assert_eq!(take_sent(&drivers, leader, slow), 5);

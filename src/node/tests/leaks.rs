@@ -67,6 +67,7 @@ impl Drivers {
             self.node(at).context.inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
             Box::new(answer)
         };
+
         match asked {
             Asked::Propose => Box::new(self.propose(leader, "one")),
             Asked::ProposeAtFollower => {
@@ -110,9 +111,11 @@ fn every_way_to_end_a_wait_releases_its_budget() {
                 drivers.node_mut(node).disk_stalls = true;
             }
             drivers.isolate_others(leader, matches!(asked, A::Read));
+
             let waits = drivers.ask_for(asked, leader, follower);
             let held = drivers.run(20 * MILLI, |drivers| drivers.held().contains_key(asked.holds()));
             assert!(held, "{asked:?} holds {:?}", drivers.held());
+
             match end {
                 E::Answered => drivers.isolate_others(leader, false),
                 E::AskerGone => drop(waits),
@@ -128,6 +131,7 @@ fn every_way_to_end_a_wait_releases_its_budget() {
                     drivers.start(leader);
                 }
             }
+
             // Dropped, it heals, and has to come to rest.
             drop(drivers);
         }

@@ -190,6 +190,7 @@ fn a_leader_does_not_suggest_its_own_network_if_a_peer_may_be_at_fault() {
         if has_dead_peer {
             drivers.crash(leader % 5 + 1, Crash::PowerCut);
         }
+
         drivers.pass(10 * SECOND);
         assert_eq!(drivers.leader(), Some(leader));
         assert_lines(&take(&logged, &[OWN_NETWORK, GOOD_LINK]), &[]);
@@ -219,6 +220,7 @@ fn a_node_that_is_behind_tells_missing_entries_from_a_slow_state_machine() {
         } else {
             drivers.node_mut(behind).next_work = Micros::MAX;
         }
+
         for _ in 0..40 {
             drivers.command(leader, &"x".repeat(60_000)).expect("committed");
         }

@@ -87,10 +87,12 @@ fn both_ends_of_a_cut_link_name_each_other_and_the_time() {
     let (mut drivers, leader) = led();
     let logged = Logged::at(LevelFilter::INFO);
     let [away, other] = followers(leader);
+
     drivers.hub.isolate(away, true);
     wait(&mut drivers, 5 * SECOND);
     drivers.hub.isolate(away, false);
     wait(&mut drivers, SECOND);
+
     let lines = Lines::take(&logged, CLUSTER);
     let peer = format!("peer={away} leader={leader} silent_ms=");
     lines.assert_are(leader, &[format!("{SILENT} {peer}"), format!("{HEARD} {peer}")]);
@@ -176,12 +178,14 @@ fn a_node_that_was_paused_says_so_and_blames_no_peer() {
         let (mut drivers, leader) = led();
         let logged = Logged::at(LevelFilter::INFO);
         let paused = if leads { leader } else { leader % 3 + 1 };
+
         drivers.node_mut(paused).next_turn = drivers.now + 5 * SECOND;
         // The paused node's connections time out, and take a moment to return.
         drivers.hub.isolate(paused, true);
         wait(&mut drivers, 7 * SECOND);
         drivers.hub.isolate(paused, false);
         wait(&mut drivers, 5 * SECOND);
+
         let lines = Lines::take(&logged, CLUSTER);
         let mut expected = vec![format!("{PAUSED} paused_ms=")];
         expected.extend(leads.then(|| FOLLOWS.to_owned()));
@@ -220,10 +224,12 @@ fn each_member_names_who_was_added_promoted_and_removed() {
         peer_address: "node-4:1".to_owned(),
         ..MemberInfo::default()
     };
+
     for step in [Change::AddVoter(member), Change::Remove(removed)] {
         assert!(matches!(change(&mut drivers, leader, step), Some(Ok(_))));
         wait(&mut drivers, 2 * SECOND);
     }
+
     let expected = [
         format!("a member was added as a learner peer={joiner} "),
         format!("a member was promoted to a voter peer={joiner} "),
@@ -238,15 +244,18 @@ fn each_member_names_who_was_added_promoted_and_removed() {
 fn a_rise_is_logged_once_it_is_committed_and_not_again_after_a_restart() {
     let (mut drivers, node) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     let logged = Logged::at(LevelFilter::INFO);
+
     drivers.node_mut(node).disk_stalls = true;
     drivers.node_mut(node).upgrade((1, READ_LEVEL));
     wait(&mut drivers, SECOND / 5);
     assert_eq!(drivers.node(node).driver.core().feature_level(), READ_LEVEL);
     Lines::take(&logged, CLUSTER).assert_are(node, &[]);
+
     drivers.node_mut(node).disk_stalls = false;
     wait(&mut drivers, SECOND);
     let risen = "the cluster has risen to feature level 4, from 3".to_owned();
     Lines::take(&logged, CLUSTER).assert_are(node, &[risen]);
+
     drivers.stop(node);
     // A log that takes larger entries stands for the setting `large_commands`.
     drivers.options.max_entry_bytes += 1 << 10;
@@ -266,11 +275,13 @@ fn a_link_that_flaps_for_five_minutes_causes_few_lines_and_the_last_ones_are_tru
         if !has_third {
             drivers.crash(third, Crash::PowerCut);
         }
+
         for half in 0..seconds * SECOND / half_period {
             drivers.hub.isolate(flapping, half % 2 == 0);
             wait(&mut drivers, half_period);
         }
         wait(&mut drivers, seconds.min(61) * SECOND);
+
         let lines = Lines::take(&logged, CLUSTER);
         for node in [leader, flapping] {
             let own = lines.of(node);
@@ -308,6 +319,7 @@ fn the_protocol_is_logged_at_debug_without_the_commands() {
     let (mut drivers, old) = led();
     let logged = Logged::at(LevelFilter::DEBUG);
     let [behind, new] = followers(old);
+
     drivers.hub.isolate(behind, true);
     commit(&mut drivers, old, "private");
     wait(&mut drivers, SECOND);
@@ -315,6 +327,7 @@ fn the_protocol_is_logged_at_debug_without_the_commands() {
     drivers.hub.isolate(behind, false);
     wait(&mut drivers, 3 * SECOND);
     assert_eq!(drivers.leader(), Some(new));
+
     let lines = Lines::take(&logged, PROTOCOL);
     let peer = format!("peer={behind} ");
     for round in ["pre_vote=true", "pre_vote=false"] {

@@ -32,15 +32,18 @@ fn a_leader_commits_while_its_disk_reads_old_entries_for_a_follower() {
         let mut answer = drivers.propose(leader, "a");
         drivers.settle(&mut answer).expect("it leads")
     };
+
     let behind = leader % 3 + 1;
     drivers.hub.isolate(behind, true);
     while commit(&mut drivers) < 200 {}
     drivers.run(100_000, |_| false);
+
     // A disk in memory reads on the lane that prepares room.
     drivers.node_mut(leader).room_stalls = true;
     drivers.hub.isolate(behind, false);
     drivers.run(1_000_000, |_| false);
     assert_eq!((commit(&mut drivers), drivers.applied(behind).len()), (201, 0));
+
     drivers.node_mut(leader).room_stalls = false;
     let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 201;
     assert!(drivers.run(60_000, caught_up), "no fetch awaits a heartbeat");
@@ -99,6 +102,7 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
     let (follower, node) = (leader % 3 + 1, drivers.node_mut(leader));
     let decoder = Decoder::start(&node.context).expect("a thread");
     node.driver.set_decoder(decoder);
+
     let submit = |to, command: &[u8], timeout| {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         let mut payload = Vec::new();
@@ -109,16 +113,19 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
         drivers.submit(to, proposal);
         answer
     };
+
     let (blocked, long) = (DECODING.write(), 100_000_000);
     let mut large = submit(follower, &[b'a'; 40_000], long);
     let mut invalid = submit(follower, &[0xff; 40_000], long);
     let mut hurried = submit(follower, b"hurried", 500_000);
     let mut small = submit(follower, b"small", long);
     let mut own = submit(leader, b"own", long);
+
     drivers.run(1_000_000, |_| false);
     assert_eq!(own.try_recv(), Ok(Ok(1)));
     assert_eq!(hurried.try_recv(), Ok(Err(ProposeError::Deadline)));
     assert!(large.is_empty() && small.is_empty());
+
     drop(blocked);
     while small.is_empty() {
         std::thread::sleep(Duration::from_millis(1));

@@ -100,8 +100,10 @@ fn each_caller_is_told_how_its_leader_ended() {
         for other in (1..=3).filter(|node| *node != leader) {
             drivers.node_mut(other).next_turn = drivers.now + 100 * MILLI;
         }
+
         let mut callers = drivers.ask_for_everything(leader);
         assert_eq!(outcomes(&mut callers), "Empty Empty Empty Empty Empty");
+
         let context = Arc::clone(&drivers.node(leader).context);
         let Some(request) = end else {
             drivers.stop(leader);
@@ -109,6 +111,7 @@ fn each_caller_is_told_how_its_leader_ended() {
             assert!(context.published().stopping && context.leading.borrow().is_none());
             continue;
         };
+
         context.inbox.request(request);
         drivers.run(MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), waiting);
@@ -148,14 +151,17 @@ fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
             drivers.run(MILLI, |_| false);
             asked
         });
+
         let ids = drivers.requested_reads(follower);
         assert!(ids.len() == 4 && ids[0] > earlier, "{ids:?}");
         assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
+
         drivers.run(60 * MILLI, |_| false);
         let expired = "Deadline Empty Empty Empty Deadline Empty";
         assert_eq!(outcomes(&mut callers), expired);
         let last = drivers.requested_reads(follower);
         assert_eq!(last.len(), 1, "in place of the expired one: {last:?}");
+
         drivers.run(100 * MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), "Closed Ok Ok Ok Closed Ok");
         earlier = last[0];
@@ -169,18 +175,21 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
     commit(&mut drivers, leader, "a");
     let committed = drivers.node(leader).context.commit_index();
     let confirmed = |drivers: &Drivers| drivers.node(node).context.confirmed.load(Ordering::Relaxed);
+
     for applies in [false, true] {
         restart(&mut drivers, &[node]);
         (drivers.node(node).context.confirmed).store(false, Ordering::Relaxed);
         drivers.node_mut(node).next_work = drivers.now + SECOND + 7;
         assert!(!drivers.run(SECOND, confirmed), "nothing is applied");
         assert_eq!(drivers.requested_reads(node).len(), 1);
+
         if applies {
             let applied = |drivers: &Drivers| drivers.node(node).context.applied_index() >= committed;
             assert!(drivers.run(SECOND, applied) && confirmed(&drivers));
             drivers.run(SECOND / 2, |_| false);
             assert_eq!(drivers.requested_reads(node), [0; 0]);
         }
+
         drivers.stop(node);
         drivers.start(node);
         assert_eq!(drivers.node(node).driver.log().closed_cleanly(), applies);
@@ -215,11 +224,13 @@ fn each_leader_proposes_what_is_due_once_a_second() {
         let former = drivers.leader().expect("a leader");
         let before = drivers.applied(former).len();
         drivers.transfer(former, Some(leader));
+
         for seconds in 0..3 {
             drivers.run(SECOND / 2, |_| false);
             assert_eq!(drivers.applied(leader).len(), before + seconds);
             drivers.run(SECOND / 2, |_| false);
         }
+
         drivers.run(SECOND / 2, |_| false);
         let due = drivers.applied(leader).pop().expect("a command");
         let log_time = drivers.node(leader).applied().time_us;
@@ -234,18 +245,21 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
         drivers.node_mut(other).next_turn = drivers.now + 100 * MILLI;
     }
     drivers.transfer(leader, None);
+
     let most = drivers.node(leader).context.budgets.queued;
     let ask = |drivers: &Drivers| {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, "", reply, 10 * MILLI);
         answer
     };
+
     let mut answers: Vec<_> = (0..most + 2).map(|_| ask(&drivers)).collect();
     drivers.run(20 * MILLI, |_| false);
     let mut beyond: Vec<_> = answers.drain(most..).map(caller).collect();
     assert_eq!(outcomes(&mut beyond), "Overloaded Overloaded");
     let expired = Ok(Err(ProposeError::Deadline));
     assert!(answers.iter_mut().all(|answer| answer.try_recv() == expired));
+
     let mut next = caller(ask(&drivers));
     drivers.run(20 * MILLI, |_| false);
     assert_eq!(next(), "Deadline", "there is room again");
@@ -260,6 +274,7 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
         commit(&mut drivers, first, "a");
         drivers.run(3 * SECOND, |_| false);
         let durable = drivers.node(broken).driver.core().durable();
+
         drivers.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
         if election {
             drivers.transfer(first, Some((first + 1) % 3 + 1));
@@ -267,14 +282,17 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
             drivers.propose(first, "b");
         }
         drivers.run(2 * SECOND, |_| false);
+
         let case = format!("leads: {leads}, election: {election}");
         assert!(failure(&drivers, broken).is_some(), "{case}");
         let leader = drivers.leader().expect("a leader");
         assert_ne!(leader, broken, "{case}");
+
         commit(&mut drivers, leader, "c");
         drivers.run(SECOND, |_| false);
         let peer = drivers.node(leader).driver.core().peer(broken);
         assert!(peer.expect("a member").match_index <= durable, "{case}");
+
         restart(&mut drivers, &[broken]);
         let applied = drivers.applied(leader);
         let applied: Vec<_> = applied.iter().map(String::as_str).collect();

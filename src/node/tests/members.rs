@@ -60,6 +60,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         let published = drivers.node(leader).context.published();
         (published.term + 1, published.last)
     };
+
     drivers.node(leader).context.inbox.request(request);
     let begun = |drivers: &Drivers| drivers.node(leader).context.published().last.index > prev.index;
     assert!(drivers.run(1_000, begun));
@@ -101,6 +102,7 @@ fn a_failed_transfer_can_be_repeated() {
         drivers.node(leader).context.inbox.request(request);
         answer
     };
+
     // So that only the old leader can be elected afterwards.
     drivers.hub.isolate(behind, true);
     let mut applied = drivers.propose(leader, "a");
@@ -108,6 +110,7 @@ fn a_failed_transfer_can_be_repeated() {
     drivers.crash(gone, Crash::PowerCut);
     // No member answers any more before the attempt has had its time.
     drivers.run(SECOND / 100, |_| false);
+
     let mut first = transfer(&drivers, gone);
     assert!(drivers.run(SECOND, |drivers| drivers.leader().is_none()));
     drivers.hub.isolate(behind, false);
@@ -134,6 +137,7 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
     let preferred = MemberInfo { priority: 5, ..current.member(wanted).expect("a member").clone() };
     let through = change(&mut drivers, leader, Change::Update(preferred));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
+
     let leads = |drivers: &Drivers| drivers.leader() == Some(wanted);
     assert!(!drivers.run(SECOND, leads), "not before it has been fit for a while");
     assert!(drivers.run(4 * SECOND, leads));
@@ -198,6 +202,7 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let command = format!("members update {member} --address node-{member}:1");
     let advice = |drivers: &Drivers| drivers.node(member).context.published().all_advice();
     let moved = |drivers: &Drivers| entry(drivers, leader, member).peer_address == format!("node-{member}:1");
+
     assert!(!drivers.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
     let alternatives = |drivers: &Drivers| {
@@ -205,16 +210,19 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
         all.iter().map(|alternative| alternative.address.clone()).collect::<Vec<_>>()
     };
     assert_eq!(alternatives(&drivers), [format!("node-{member}:1")]);
+
     find_moved(&drivers, member);
     drivers.moved.lock().expect("moved")[0].1.peer_address = "other:1".to_owned();
     drivers.run(10 * SECOND, |_| false);
     let address = entry(&drivers, leader, member).peer_address;
     assert_eq!(address, "old:1", "the member does not offer that one");
+
     find_moved(&drivers, member);
     assert!(drivers.run(10 * SECOND, moved));
     assert!(alternatives(&drivers).is_empty());
     assert_eq!(entry(&drivers, leader, member).client_endpoint, "https://new:2");
     assert!(drivers.run(SECOND, |drivers| advice(drivers).is_none()));
+
     for id in 1..=3 {
         let (core, dialled) = (drivers.node(id).driver.core(), &drivers.node(id).dialled);
         let dials = dials_members(core, 3, &dialled.lock().expect("dialled"));
@@ -244,6 +252,7 @@ fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
             drivers.start(joiner);
         }
         drivers.run(SECOND, |_| false);
+
         let member = MemberInfo {
             replica: drivers.node(joiner).context.me,
             peer_address: "proxy:1".to_owned(),
@@ -252,6 +261,7 @@ fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
         let added = change(&mut drivers, leader, Change::AddLearner(member));
         assert!(matches!(added, Some(Ok(_))), "{added:?}");
         drivers.run(SECOND, |_| false);
+
         find_moved(&drivers, joiner);
         drivers.run(20 * SECOND, |_| false);
         assert_eq!(entry(&drivers, leader, joiner).peer_address, expected);
@@ -303,6 +313,7 @@ fn advice_disappears_once_followed() {
     drivers.start(wiped);
     let advised = |drivers: &Drivers| drivers.node(wiped).context.published().findings.core_subject().is_some();
     assert!(drivers.run(5 * SECOND, advised), "it waits, and says for what");
+
     let new = MemberInfo {
         replica: drivers.node(wiped).context.me,
         peer_address: format!("node-{wiped}:1"),
@@ -311,6 +322,7 @@ fn advice_disappears_once_followed() {
     let replace = Change::Replace { old: wiped, new };
     let through = change(&mut drivers, leader, replace);
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
+
     let votes = |drivers: &Drivers| {
         let committed = drivers.node(wiped).context.published().committed.clone();
         committed
@@ -388,12 +400,14 @@ fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
             2 => Change::Remove(leader),
             _ => Change::Replace { old: living, new: blank(living) },
         };
+
         let last = drivers.node(leader).driver.core().last();
         drivers.crash(lost, Crash::Kill);
         let refused = change(&mut drivers, leader, mistake);
         let name = format!("node {lost}");
         assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)), "{case}: {refused:?}");
         assert_eq!(drivers.node(leader).driver.core().last(), last);
+
         let removed = change(&mut drivers, leader, Change::Remove(lost));
         assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
     }

@@ -42,16 +42,19 @@ fn idle_streams_are_forgotten() {
 fn a_stream_changes_its_route_only_between_answers() {
     let stream = Arc::default();
     let next_position = || StreamPosition::next_of(&stream);
+
     let first = next_position();
     let number = first.forward_to(2, None).expect("nothing is under way").number;
     let second = next_position();
     assert_eq!(second.forward_to(2, None), Some(at(number, 1)));
     first.settle(true);
     second.settle(true);
+
     let third = next_position();
     let other = third.forward_to(3, None).expect("all before are answered");
     assert!(other.place == 0 && other.number != number);
     third.settle(true);
+
     let here = next_position();
     assert!(here.may_append());
     let fifth = next_position();
@@ -59,6 +62,7 @@ fn a_stream_changes_its_route_only_between_answers() {
     let sixth = next_position();
     assert_eq!(sixth.forward_to(2, None), None, "nothing may be forwarded while proposals wait in the local log");
     assert!(next_position().is_overtaking());
+
     let stream = Arc::default();
     let there = StreamPosition::next_of(&stream);
     assert!(there.forward_to(2, None).is_some());

@@ -61,6 +61,7 @@ impl Commands {
 fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     let (mut drivers, leader) = led();
     let (commands, mut receiver) = Commands::new();
+
     // The log has no room for so much until its disk prepares more.
     drivers.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
@@ -69,14 +70,17 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
         commands.propose(&drivers, leader, ticket, &large, timeout);
     }
     drivers.run(2 * SECOND, |_| false);
+
     commands.propose(&drivers, leader, 40, "behind it", 60 * SECOND);
     commands.propose_at(&drivers, leader, 41, "unordered", 60 * SECOND, None);
     drivers.node_mut(leader).room_stalls = false;
     drivers.run(20 * SECOND, |_| false);
+
     let mut outcomes = Outcomes::new();
     while let Ok((ticket, outcome)) = receiver.try_recv() {
         assert!(outcomes.insert(ticket, outcome).is_none(), "answered twice");
     }
+
     assert_eq!(outcomes.len(), 42);
     assert_eq!(outcomes[&30], Err(ProposeError::Deadline));
     assert_eq!(outcomes[&40], Err(ProposeError::Overtaking));

@@ -102,12 +102,14 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
         let why = failure(&drivers, node).expect("until it is restarted");
         assert!(why.contains("skips now: restart"), "{why}");
     }
+
     restart(&mut drivers, &ALL);
     let (mut drivers, leader) = with_leader(drivers);
     commit(&mut drivers, leader, "b");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
     assert!(ALL.iter().all(|node| failure(&drivers, *node).is_none()));
     assert_eq!(drivers.node(leader).context.published().stopped_at, None);
+
     restart(&mut drivers, &[leader]);
     assert!(drivers.run(10 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }
@@ -119,15 +121,18 @@ fn a_node_that_was_down_skips_the_entry_too() {
     let away = leader % 3 + 1;
     drivers.hub.isolate(away, true);
     let here: Vec<NodeId> = ALL.into_iter().filter(|node| *node != away).collect();
+
     let index = poison(&mut drivers, leader, "panic", &here);
     skip(&mut drivers, index);
     restart(&mut drivers, &here);
+
     drivers.run(5 * SECOND, |_| false);
     let leads = here.iter().copied().find(|node| {
         let published = drivers.node(*node).context.published();
         published.role == crate::core::RaftRole::Leader
     });
     commit(&mut drivers, leads.expect("one of two leads"), "b");
+
     drivers.hub.isolate(away, false);
     assert!(drivers.run(10 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
     assert!(failure(&drivers, away).is_none());

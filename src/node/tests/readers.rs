@@ -226,10 +226,12 @@ fn a_large_state_is_not_copied_after_a_restart_for_readers_that_overlap() {
             }
         })
     });
+
     for _ in 0..20 {
         std::thread::sleep(Duration::from_millis(1));
         fixture.apply(1);
     }
+
     for reader in readers {
         reader.join().expect("no panic");
     }
@@ -245,6 +247,7 @@ fn a_command_cancels_the_fingerprint_of_a_costly_state_instead_of_copying_it() {
     let Some(SnapshotEvent::Resting(resting)) = queues.snapshots.pop() else {
         panic!("the applier has passed no state on");
     };
+
     let fingerprint = std::thread::spawn(move || {
         let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
         let mut snapshotter = Snapshotter::new(folder, Box::new(|_| Ok(())));
@@ -255,6 +258,7 @@ fn a_command_cancels_the_fingerprint_of_a_costly_state_instead_of_copying_it() {
         snapshotter.push(SnapshotJob::Fingerprint(resting));
         matches!(snapshotter.step(), Some(SnapshotEvent::Fingerprinted(None)))
     });
+
     fixture.apply(1);
     assert!(fingerprint.join().expect("no panic"), "it was not cancelled");
     assert_eq!(COPIES.get(), 0);

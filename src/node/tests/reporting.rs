@@ -30,9 +30,11 @@ fn each_published_value_has_its_own_metric_and_field() {
         snapshots: SnapshotCounters { taken: 5, installed: 6, chunks_sent: 7 },
         ..PublishedStatus::default()
     };
+
     let budgets = Budgets { queued: 8, uncommitted_bytes: 9, ..Budgets::default() };
     context.metrics.show(&published, &budgets, (70, 60));
     DriverMetrics::new(context.labels()).show_disk(DiskRoom { free: 11, size: 12 });
+
     let gauges = "is_leader 0, leader 2, term 3, last_index 90, durable_index 80, commit_index 70, \
         applied_index 60, apply_lag 10, log_start_index 20, snapshot_index 30, configuration_index 40, \
         proposals_queue_limit 8, uncommitted_limit_bytes 9, log_disk_free_bytes 11, log_disk_size_bytes 12";
@@ -42,6 +44,7 @@ fn each_published_value_has_its_own_metric_and_field() {
     let counters = ["s_taken", "s_installed", "_chunks_sent"];
     let counted = counters.map(|name| figures.of(&format!("snapshot{name}_total"), 1));
     assert_eq!(counted, [5, 6, 7]);
+
     *context.published() = published;
     context.set_commit(70);
     context.publish_applied(60, 13_000);
@@ -62,6 +65,7 @@ fn each_event_and_transfer_has_its_own_counter() {
     let (who, why, index, configuration) = (context.me, "", 1, Arc::default());
     let (address, refused, busy) = (String::new(), TransferError::Refused, ChangeError::Busy);
     let configured = Of::Configured { index, configuration };
+
     for (event, name) in [
         (Of::BecameLeader { term: 1 }, "elections_won"),
         (Of::SteppedDown { term: 1, why }, "step_downs"),
@@ -79,9 +83,11 @@ fn each_event_and_transfer_has_its_own_counter() {
         (0..2).for_each(|_| context.metrics.count(&event));
         assert_eq!(figures.of(&format!("{name}_total"), 1), 2, "{name}");
     }
+
     assert_eq!(figures.gauge("disk_stalls", 1), 1.0);
     context.metrics.count(&Of::DiskAnswers);
     assert_eq!(figures.gauge("disk_stalls", 1), 0.0);
+
     let transfers = crate::node::metrics::transfers::TransferMetrics::new(context.labels());
     for (how, labels) in [
         (Transfer::Sent, "1/sent"),

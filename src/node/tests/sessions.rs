@@ -61,15 +61,18 @@ fn a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once
     let session = drivers.settle(&mut opened).expect("it leads");
     assert_eq!(drivers.send(at(session, 1), "one"), Ok(1));
     assert_eq!(drivers.send(at(session, 2), "two"), Ok(2));
+
     drivers.crash(leader, Crash::PowerCut);
     assert!(drivers.run(10 * SECOND, |drivers| { drivers.leader().is_some_and(|other| other != leader) }));
     assert_eq!(drivers.send(at(session, 1), "one"), Ok(1), "the first answer");
+
     for node in (1..=3).filter(|node| *node != leader) {
         drivers.crash(node, Crash::PowerCut);
     }
     (1..=3).for_each(|node| drivers.start(node));
     assert_eq!(drivers.send(at(session, 2), "two"), Ok(2), "from the log");
     assert_eq!(drivers.send(at(session, 3), "three"), Ok(3));
+
     let expired = ProposeError::Session(SessionRefusal::Expired);
     assert_eq!(drivers.send(at(session + 99, 1), "no"), Err(expired));
     let leader = drivers.leader_soon();
@@ -116,6 +119,7 @@ fn sessions_go_through_a_snapshot_with_the_state() {
     let service = |id: &str| RouterCommand::register_service(id, "t", "10.0.0.1:1");
     let first = one.command(at(session, 1), &service("a")).expect("it is applied");
     assert!(!first.duplicate);
+
     let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
     let last = LogId::new(1, one.index);
     let head = SnapshotHead {
@@ -128,10 +132,12 @@ fn sessions_go_through_a_snapshot_with_the_state() {
     let frozen = Box::new(FrozenReplica { sessions: one.state.sessions.clone(), machine: one.state.machine.freeze() });
     folder.write(&head, frozen, &mut |_| Ok(())).expect("written");
     folder.name_written(last).expect("named");
+
     let mut other = Replica::new(RouterStateMachine::new());
     let mut file = folder.open(last).expect("whole");
     assert_eq!(other.state.untyped().restore(&mut file), Ok(Ok(())));
     (other.index, other.time_us) = (one.index, one.time_us);
+
     for replica in [&mut one, &mut other] {
         let again = replica.command(at(session, 1), &service("a")).expect("it is remembered");
         assert_eq!((again.duplicate, again.index), (true, first.index));
@@ -161,15 +167,18 @@ fn a_session_that_is_kept_is_the_same_on_every_replica() {
     quiet.open();
     let keep = SystemEntry::KeepAlive(session).encode();
     let half = limits::SESSION_IDLE_US / 2 + SECOND;
+
     for _ in 0..4 {
         kept.time_us += half;
         let told = kept.apply(EntryKind::System, keep.clone());
         assert!(matches!(told, Ok(Ok(None))));
     }
+
     quiet.time_us += 2 * half;
     let told = quiet.apply(EntryKind::System, keep);
     let expired = ProposeError::Session(SessionRefusal::Expired);
     assert!(matches!(told, Ok(Err(why)) if why == expired));
+
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
     assert!(kept.command(at(session, 1), &service).is_some());
     assert!(quiet.command(at(session, 1), &service).is_none());
@@ -225,6 +234,7 @@ fn a_start_takes_no_snapshot_of_another_cluster_or_with_a_wrong_digest() {
             let written = folder.write(&head, Journal::default().freeze(), &mut |_| Ok(()));
             written.and_then(|_| folder.name_written(head.last)).expect("written");
         }
+
         let mut state = ReplicaState::new(Journal::default());
         let restored = restore_snapshot(&mut state, Default::default(), "", |take| {
             folder.choose(LogId::default(), |_| true, take)

@@ -19,6 +19,7 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
     let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     // One command comes in a millisecond, and one piece of work of up to 4 MiB is done in 400.
     drivers.node_mut(leader).apply_pace = 400 * MILLI;
+
     let large = "x".repeat(MIB);
     let (count, mut largest) = (60, 0);
     for _ in 0..count {
@@ -26,12 +27,14 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
         drivers.run(MILLI, |_| false);
         largest = largest.max(drivers.node(leader).backlog());
     }
+
     let applied = |drivers: &Drivers| drivers.node(leader).context.applied_index();
     let last = drivers.node(leader).context.published().last.index;
     let commit = drivers.node(leader).context.commit_index();
     assert_eq!(commit, last, "the log goes on without it");
     let behind = last - applied(&drivers);
     assert!(behind > 50, "it is slow: {behind} to go");
+
     let all = drivers.run(60 * SECOND, |drivers| {
         largest = largest.max(drivers.node(leader).backlog());
         applied(drivers) == last
@@ -57,6 +60,7 @@ fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
         }
         drivers.start(follower);
         drivers.run(SECOND, |_| false);
+
         drivers.node_mut(follower).next_work = Micros::MAX;
         let commit = |drivers: &Drivers| drivers.node(follower).context.commit_index();
         let mut waiting = Vec::new();
@@ -66,8 +70,10 @@ fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
             assert!(drivers.run(SECOND, |drivers| commit(drivers) > before));
             waiting.push(drivers.node(follower).backlog());
         }
+
         let entries = waiting[COUNT - 1] / waiting[0];
         assert!(expected.contains(&entries), "{entries} entries wait");
+
         drivers.node_mut(follower).next_work = 0;
         assert!(drivers.run(SECOND, |drivers| drivers.applied(follower).len() == COUNT));
     }
@@ -122,6 +128,7 @@ fn latencies(slow_pace: Micros) -> Vec<Micros> {
         drivers.node_mut(node).pace = MILLI;
     }
     drivers.node_mut(leader % 3 + 1).pace = slow_pace;
+
     let mut times: Vec<Micros> = Vec::new();
     for nth in 0..400 {
         drivers.run(1 + nth * 37 % MILLI, |_| false);
@@ -131,6 +138,7 @@ fn latencies(slow_pace: Micros) -> Vec<Micros> {
         assert!(done, "command {nth} is not committed within a second");
         times.push(drivers.now - start);
     }
+
     assert_eq!(drivers.leader(), Some(leader));
     times.sort_unstable();
     times

@@ -57,6 +57,7 @@ fn load(drivers: &mut Cluster, seconds: u64, trouble: Trouble, nodes: &[NodeId])
                 Trouble::Sync => node.disk_stalls = true,
             }
         }
+
         propose(drivers);
         drivers.run(90 * MILLI, |_| false);
         for node in nodes {
@@ -243,15 +244,18 @@ fn with_importer(is_preferred: bool) -> (Cluster, NodeId, NodeId) {
     if is_preferred {
         prefer(&drivers, absent);
     }
+
     load(&mut drivers, 1, Trouble::Apply, &[]);
     drivers.run(15 * SECOND, |_| false);
     let context = &drivers.node(leader).context;
     context.inbox.request(Request::Snapshot(context.applied_index()));
     drivers.run(SECOND, |_| false);
+
     drivers.node_mut(absent).next_work = Micros::MAX;
     drivers.hub.isolate(absent, false);
     let leads = |drivers: &Cluster| drivers.leader() == Some(absent);
     assert!(!drivers.run(10 * SECOND, leads));
     assert_eq!(drivers.node(absent).driver.snapshot_counters().installed, 1);
+
     (drivers, leader, absent)
 }

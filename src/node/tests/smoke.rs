@@ -97,12 +97,14 @@ fn a_wiped_directory_neither_votes_nor_counts() {
     let mut drivers = Drivers::new(3, SyncPolicy::Sync);
     commit(&mut drivers, "a");
     assert!(drivers.run(SECOND, |drivers| all_have(drivers, &[1, 2, 3], &["a"])));
+
     let leader = drivers.leader().expect("a leader");
     let wiped = leader % 3 + 1;
     let third = wiped % 3 + 1;
     drivers.crash(wiped, Crash::PowerCut);
     drivers.disks[wiped as usize - 1] = crate::wal::MemoryDisk::new();
     drivers.start(wiped);
+
     // With the wiped one as its only companion, the leader has no quorum.
     drivers.nodes[third as usize - 1] = None;
     let mut answer = drivers.propose(leader, "b");
@@ -110,6 +112,7 @@ fn a_wiped_directory_neither_votes_nor_counts() {
     assert!(matches!(answered(&mut answer), Some(Err(ProposeError::Unknown { .. }))));
     assert_eq!(drivers.leader(), None, "no candidate wins with a vote that does not count");
     assert!(drivers.applied(wiped).is_empty());
+
     drivers.start(third);
     commit(&mut drivers, "c");
 }

@@ -91,12 +91,14 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
         let start = expected.last().map_or(0, |last| last - 2);
         assert_eq!(drivers.log_start(node), start);
     }
+
     let (mut drivers, node) = led_with(&[1], |options| {
         (options.every_entries, options.times_last) = (6, 0);
         (options.keep_tail_entries, options.keep_tail_bytes) = (5, 150_000);
     });
     assert_eq!(drivers.snapshots_during(node, 4, 70_000), [6]);
     assert_eq!(drivers.log_start(node), 4, "two commands fit the tail");
+
     restart(&mut drivers, &[node]);
     let (mut drivers, node) = with_leader(drivers);
     assert_eq!(drivers.snapshots_during(node, 6, 1), [12]);
@@ -111,6 +113,7 @@ fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once()
         commit(&mut drivers, leader, &"x".repeat(8 * COMMAND));
     }
     drivers.run(SECOND, |_| false);
+
     for node in ALL {
         drivers.request_snapshot(node);
     }
@@ -156,12 +159,14 @@ fn small_commands_count_with_the_space_that_they_take() {
         drivers.disks[0].set_unit(unit as u32);
         drivers.start(1);
         let (mut drivers, node) = with_leader(drivers);
+
         let mut taken = Vec::new();
         for _ in 0..4 * each {
             drivers.snapshots_during(node, 1, 1);
             drivers.run(pause, |_| false);
             taken.extend(drivers.node(node).context.published().snapshot);
         }
+
         taken.dedup();
         let [.., before, last] = taken[..] else {
             panic!("{taken:?} in units of {unit}");
@@ -191,6 +196,7 @@ fn a_few_large_entries_are_compacted() {
 fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
     let (mut drivers, node) = led_with(&[1], |options| options.every_entries = 3);
     let mut events = drivers.node(node).context.events.listen();
+
     for requested in [false, true] {
         drivers.node_mut(node).writing_fails = true;
         assert_eq!(drivers.snapshots_during(node, 1, 1), [0; 0]);
@@ -201,6 +207,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
         let failed = |event: &NodeEvent| matches!(event, NodeEvent::SnapshotFailed { .. });
         let heard = drain(&mut events);
         assert!(heard.len() == 3 && heard.iter().all(failed), "{heard:?}");
+
         drivers.node_mut(node).writing_fails = false;
         drivers.run(3 * SECOND, |_| false);
         let last = drivers.node(node).applied().id;
@@ -237,6 +244,7 @@ fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     let slow = leader % 3 + 1;
     drivers.run(SECOND, |_| false);
     let held = drivers.node(slow).context.applied_index();
+
     drivers.node_mut(slow).disk_stalls = true;
     drivers.snapshots_during(leader, 3, COMMAND);
     drivers.request_snapshot(leader);
@@ -244,8 +252,10 @@ fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     drivers.node_mut(leader).writing_stalls = true;
     drivers.snapshots_during(leader, 2, COMMAND);
     assert_eq!(drivers.log_start(leader), held);
+
     drivers.snapshots_during(leader, 2, COMMAND);
     assert!(drivers.log_start(leader) > held);
+
     drivers.node_mut(leader).writing_stalls = false;
     drivers.node_mut(slow).disk_stalls = false;
     assert!(drivers.run(20 * SECOND, |drivers| drivers.applied(slow).len() == 7));
@@ -272,6 +282,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
     });
     let away = leader % 3 + 1;
     let ended = |node, how| figures.of("snapshot_transfers_total", format!("{node}/{how}"));
+
     for (nth, trouble) in (1..).zip([Nothing, Reconnect, FileDamaged, FileLost]) {
         drivers.hub.isolate(away, true);
         let before = drivers.node(away).driver.snapshot_counters();
@@ -283,6 +294,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
             FileLost => disk.remove(&name).expect("a file"),
             Nothing | Reconnect => {}
         }
+
         let chunks = |drivers: &Drivers| drivers.node(leader).driver.snapshot_counters().chunks_sent;
         let first = chunks(&drivers);
         drivers.hub.isolate(away, false);
@@ -293,6 +305,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
             drivers.hub.isolate(away, true);
             drivers.hub.isolate(away, false);
         }
+
         let installed = |drivers: &Drivers| drivers.node(away).driver.snapshot_counters().installed == nth;
         assert!(drivers.run(5 * SECOND, installed), "{trouble:?}");
         if trouble != FileDamaged {
@@ -300,6 +313,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
             assert_eq!(chunks(&drivers) - first, count, "{trouble:?}");
             assert_eq!(drivers.now - begun, (count - 1) * 20 * MILLI, "{trouble:?}");
         }
+
         drivers.run(SECOND, |_| false);
         assert_eq!(drivers.snapshot_file(away), name);
         let after = drivers.node(away).driver.snapshot_counters();
@@ -308,6 +322,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
         assert!(nth > 2 || ended(leader, "given_up") == 0);
         assert_eq!(figures.gauge("snapshot_bytes", away), len as f64);
     }
+
     assert_eq!(ended(away, "damaged"), 1);
     let taken = drivers.node(leader).driver.snapshot_counters().taken;
     assert_eq!(figures.of("snapshot_duration_seconds", leader), taken);
@@ -340,12 +355,14 @@ fn transfers_to_two_peers_share_the_rate() {
     drivers.snapshots_during(leader, 4, 1_000);
     let name = drivers.snapshot_file(leader);
     let len = drivers.disks[leader as usize - 1].size(&name).expect("a file");
+
     let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
     away.iter().for_each(|node| drivers.hub.isolate(*node, false));
     assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent > 0));
     let begun = drivers.now;
     let installed = |drivers: &Drivers| away.iter().all(|node| counters(drivers, *node).installed == 1);
     assert!(drivers.run(5 * SECOND, installed));
+
     let count = 2 * len.div_ceil(512);
     assert_eq!(counters(&drivers, leader).chunks_sent, count);
     // The last chunk of each is shorter.
@@ -366,18 +383,21 @@ fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
     drivers.request_snapshot(leader);
     let name = drivers.snapshot_file(leader);
     let len = drivers.disks[leader as usize - 1].size(&name).expect("a file");
+
     for node in away {
         drivers.hub.isolate(node, false);
         drivers.run(600 * MILLI, |_| false);
     }
     drivers.snapshots_during(leader, 2, 1);
     drivers.request_snapshot(leader);
+
     let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
     assert_eq!(counters(&drivers, leader).taken, 2);
     for node in away {
         assert_eq!(counters(&drivers, node).installed, 0);
         assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, node).installed == 1));
     }
+
     drivers.run(SECOND, |_| false);
     assert_eq!(counters(&drivers, leader).chunks_sent, 2 * len.div_ceil(512));
     assert_ne!(drivers.snapshot_file(leader), name);
@@ -402,6 +422,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         configuration: (core.configured_at(), current.encode()),
         ..SnapshotHead::default()
     };
+
     for (case, expected) in [
         ("cluster", Refused),
         ("genesis", Refused),
@@ -420,6 +441,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
             "held" => head.last = held,
             _ => {}
         }
+
         let disk = drivers.disks[node as usize - 1].clone();
         let (folder, last, time_us) = (receive(&disk, &head), head.last, 0);
         let sum = folder.sum(last).expect("a file");
@@ -428,6 +450,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         let event = SnapshotEvent::Received { from, stored, head };
         (drivers.node(node).context.inbox).enqueue(|queues| queues.snapshots.push(event));
         drivers.run(MILLI, |_| false);
+
         let sent = std::mem::take(&mut *drivers.node(node).sent.lock().expect("sent"));
         let answer = sent.iter().rev().find_map(|(_, message)| match message {
             Message::SnapshotAck(ack) => Some((ack.id, ack.status)),
@@ -436,6 +459,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         assert_eq!(answer, Some((sum.id(), expected)), "{case}");
         assert_eq!(folder.list().expect("names"), [], "{case}");
     }
+
     commit(&mut drivers, leader, "a");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a"])));
 }
@@ -450,6 +474,7 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
         restart(&mut drivers, &[node]);
         drivers.hub.isolate(node, true);
         let held = drivers.node(node).driver.core().last();
+
         let mut is_taken_after = |message| {
             let event = arrival(from, message, EntryBatch::default());
             let sent = drivers.reaction(node, event);
@@ -457,6 +482,7 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
                 |(_, message)| matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving),
             )
         };
+
         assert!(!is_taken_after(Message::SnapshotOffer(SnapshotOffer {
             term: held.term,
             id: 0,
@@ -466,6 +492,7 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
             chunk: 512,
             format: REPLICA_FORMAT,
         })));
+
         assert!(is_taken_after(Message::Heartbeat(Heartbeat {
             term: held.term,
             epoch: 1,
@@ -489,9 +516,11 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
     drivers.snapshots_during(leader, 2, 1);
     drivers.node_mut(away).disk_stalls = true;
     drivers.hub.isolate(away, false);
+
     let offered = |drivers: &Drivers| drivers.node(leader).driver.core().snapshot_for(away);
     assert!(drivers.run(5 * SECOND, |drivers| offered(drivers).is_some()));
     let id = offered(&drivers).expect("just seen").id;
+
     for (node, expected) in [(away, &[(away, id)][..]), (other, &[]), (away, &[(away, id)])] {
         let told = drivers.node(node).told.lock().expect("told").last().cloned();
         let facts: LocalFacts = told.expect("its facts");
@@ -501,6 +530,7 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
             epoch: 1,
             facts: PeerFacts { facts, remote: None },
         };
+
         let offer = |(to, message)| match message {
             Message::SnapshotOffer(offer) => Some((to, offer.id)),
             _ => None,
@@ -526,6 +556,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             chunk: 512,
             format: REPLICA_FORMAT + newer,
         };
+
         let event = arrival(drivers.node(leader).context.me, Message::SnapshotOffer(offer), EntryBatch::default());
         let answer = |(to, message)| match message {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
@@ -534,6 +565,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
         let answers: Vec<_> = drivers.reaction(node, event).into_iter().filter_map(answer).collect();
         assert_eq!(answers, [(leader, id, SnapshotStatus::Refused)]);
     }
+
     let refused = figures.of("snapshot_transfers_total", format!("{node}/refused"));
     assert_eq!(refused, 2);
 }

@@ -35,6 +35,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
     let identity = LogIdentity { cluster: ClusterId([7; 16]), node: 1 };
     let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut log = LogStorage::open(medium, identity, options).expect("the log opens");
+
     let settle = |log: &mut LogStorage<Memory>| {
         log.pump();
         while let Some(event) = { events.lock().expect("lock").pop_front() } {
@@ -42,6 +43,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
             log.pump();
         }
     };
+
     settle(&mut log);
     log.install_snapshot(1, 0, head.last).expect("installed");
     settle(&mut log);
@@ -53,6 +55,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() >= 2));
+
     let core = drivers.node(1).driver.core();
     let (index, configuration) = core.configurations().last().expect("its own");
     // Later than this node's clock will be.
@@ -65,9 +68,11 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
         configuration: (*index, configuration.encode()),
         ..SnapshotHead::default()
     };
+
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
+
     assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() > 50));
     let applied = drivers.node(1).applied();
     assert!(applied.time_us > time_us, "log time fell to {}", applied.time_us);
@@ -78,6 +83,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() >= 2));
+
     let core = drivers.node(1).driver.core();
     let (index, founding) = core.configurations().last().expect("its own");
     let mut configuration = Configuration::clone(founding);
@@ -89,14 +95,17 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
         configuration: (*index, configuration.encode()),
         ..SnapshotHead::default()
     };
+
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() > 50));
+
     let preferred = MemberInfo { priority: 1, ..configuration.incoming[0].clone() };
     let changed = change(&mut drivers, 1, Change::Update(preferred));
     assert!(matches!(changed, Some(Ok(51..))), "{changed:?}");
     drivers.run(SECOND, |_| false);
+
     drivers.stop(1);
     drivers.start(1);
     drivers.run(SECOND, |_| false);

@@ -31,6 +31,7 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
         let said = [facts.blank, facts.repairing, confirmed.load(Ordering::Relaxed)];
         (node, said, facts.genesis)
     };
+
     let (node, said, _) = start().await;
     assert_eq!(said[..2], [true, false]);
     node.wait_until_leading().await.expect("it leads");
@@ -45,11 +46,13 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
     let unit = DirReader::open(dir.path()).expect("there").unit();
     bytes[2 * unit as usize + 70] ^= 1;
     std::fs::write(&segment, bytes).expect("damaged");
+
     let plan = plan_repair(&DirReader::open(dir.path()).expect("there")).expect("a plan");
     assert_eq!(plan.kept.index, 0);
     let medium = MappedDir::open(dir.path(), Arc::new(drop), &options).expect("not in use");
     repair(&**medium.files(), &plan, "test").expect("repaired");
     drop(medium);
+
     let (node, said, genesis) = start().await;
     assert_eq!((said, genesis), ([false, true, false], founder));
     node.shutdown().await;
@@ -66,6 +69,7 @@ async fn a_cluster_of_one_reports_a_new_address_only_if_its_settings_name_one() 
     });
     let free = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
     let named = free.clone().advertise("127.0.0.1:1");
+
     for (cluster, advises) in [(free.clone(), false), (free, false), (named, true)] {
         let node = builder.clone().start(Journal::default(), cluster).await.expect("starts");
         node.wait_until_leading().await.expect("it leads");

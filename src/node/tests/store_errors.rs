@@ -136,10 +136,12 @@ fn no_response_or_change_of_a_failed_attempt_gets_out() {
         node.context.pending.add(std::iter::once(proposal));
         answer
     });
+
     assert_eq!(node.apply("abcd"), Ok(()));
     assert_eq!(node.text(), "abcd");
     let responses = answers.map(|mut answer| answer.try_recv().expect("answered"));
     assert_eq!(responses, [2, 4, 5, 5].map(Ok));
+
     let mut keys = Vec::new();
     while let Some(event) = watch.try_next().expect("it goes on") {
         if let WatchEvent::Changes(entry) = event {
@@ -238,14 +240,17 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     drivers.node_mut(trying).next_work = Micros::MAX;
     set_failing(&mut drivers, &[trying], true);
     let index = poison(&mut drivers, leader, "panic", &stopped);
+
     // The first to stop may have handed over to the second.
     drivers.pass(5 * SECOND);
     let leader = drivers.leader().expect("a leader");
     assert_ne!(leader, trying);
+
     drivers.node(leader).context.stopped_retrying.store(true, SeqCst);
     drivers.pass(SECOND);
     let refused = change(&mut drivers, leader, Change::Skip(index));
     assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying")), "{refused:?}");
+
     drivers.node_mut(trying).next_work = 0;
     set_failing(&mut drivers, &[trying], false);
     assert!(failure(&drivers, trying).is_some());

@@ -59,11 +59,13 @@ fn a_command_that_only_the_successor_has_stored_gets_its_real_outcome() {
         for node in slow {
             drivers.node_mut(node).disk_stalls = true;
         }
+
         let mut answer = drivers.propose(leader, "a");
         drivers.run(MILLI, |_| false);
         drivers.transfer(leader, Some(successor));
         assert!(drivers.run(100 * MILLI, |drivers| drivers.leader().is_none()));
         assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
+
         drivers.isolate_others(leader, is_cut_off);
         for node in slow {
             drivers.node_mut(node).disk_stalls = false;

@@ -24,6 +24,7 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
     let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     drivers.crash(leader, Crash::PowerCut);
     assert_eq!(drivers.begins(leader), Ok(()));
+
     drivers.start(leader);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     drivers.node_mut(leader).upgrade((1, READ_LEVEL + 1));
@@ -32,9 +33,11 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
         committed.is_some_and(|(_, configuration)| configuration.feature_level == READ_LEVEL + 1)
     };
     assert!(drivers.run(2 * SECOND, raised), "all members know the level");
+
     let told = drivers.node(leader).told.lock().expect("told").clone();
     let newest = told.last().expect("facts");
     assert_eq!(newest.needs_level, READ_LEVEL + 1);
+
     drivers.crash(leader, Crash::PowerCut);
     let why = drivers.begins(leader).expect_err("an older release");
     assert!(why.contains("use a newer release, which knows level"), "{why}");
@@ -49,10 +52,12 @@ pub(super) fn send_uncommitted<S: StateMachine>(
 ) {
     let published = drivers.node(leader).context.published().clone();
     let newer = Configuration { feature_level, ..Configuration::clone(&published.configuration.expect("one")) };
+
     let prev = published.last;
     let id = LogId::new(published.term, prev.index + 1);
     let bytes = frame(id, EntryKind::Configuration, u64::MAX, &newer.encode());
     let append = AppendEntries { term: published.term, epoch: 1, seq: 0, prev, commit: 0, sent_at: 0, count: 1 };
+
     let event = arrival(
         drivers.node(leader).context.me,
         Message::Append(append),

@@ -84,12 +84,14 @@ fn listeners_get_events_of_leadership_and_the_disk() {
     drop(drivers.propose(leader, "a"));
     drivers.run(SECOND, |_| false);
     assert_eq!(drain(&mut events), [], "a command is no event");
+
     let term = drivers.node(leader).context.published().term;
     drivers.node_mut(leader).disk_stalls = true;
     drop(drivers.propose(leader, "b"));
     drivers.run(SECOND, |_| false);
     drivers.node_mut(leader).disk_stalls = false;
     drivers.run(SECOND, |_| false);
+
     let heard = drain(&mut events);
     let stepped_down = |event: &NodeEvent| matches!(event, NodeEvent::SteppedDown { term: of, .. } if *of == term);
     assert_eq!(heard.first(), Some(&NodeEvent::DiskStalls), "{heard:?}");
@@ -144,11 +146,13 @@ fn metrics_equal_the_status() {
         drop(drivers.propose(leader, command));
     }
     drivers.run(SECOND, |_| false);
+
     for node in 1..=3 {
         let leads = node == leader;
         assert_eq!(figures.gauge("is_leader", node) == 1.0, leads);
         assert_eq!(figures.of("elections_won_total", node), u64::from(leads));
         assert_eq!(figures.gauge("leader", node), leader as f64);
+
         let context = &drivers.node(node).context;
         let published = context.published();
         assert_eq!(figures.gauge("term", node), published.term as f64);
@@ -157,6 +161,7 @@ fn metrics_equal_the_status() {
         assert_eq!(figures.gauge("applied_index", node), commit);
         assert_eq!(figures.gauge("apply_lag", node), 0.0);
         assert_eq!(figures.gauge("members", node), 3.0);
+
         assert_eq!(figures.of("log_entries_total", node) as f64, commit);
         assert!(figures.of("log_syncs_total", node) > 0);
         assert!(figures.of("log_entry_bytes_total", node) > 0);
@@ -166,11 +171,13 @@ fn metrics_equal_the_status() {
         assert!(figures.gauge("log_segments", node) >= 1.0);
         assert_eq!(figures.gauge("log_oldest_unsynced_seconds", node), 0.0);
         assert!(figures.of("elections_started_total", node) >= u64::from(leads));
+
         let level = published.configuration.as_ref().expect("one").feature_level;
         assert_eq!(figures.gauge("feature_level", node), f64::from(level));
         let release = format!("{node}/{}", env!("CARGO_PKG_VERSION"));
         assert_eq!(figures.gauge("build_info", release), 1.0);
         assert!(figures.gauge("proposals_queue_limit", node) > 0.0);
+
         // Three proposals in a batch each, or fewer.
         let batches = figures.of("batch_entries", node);
         assert_eq!(figures.of("commit_duration_seconds", node), batches);
@@ -182,6 +189,7 @@ fn metrics_equal_the_status() {
         assert!(synced > figures.of("log_entry_bytes_total", node));
         assert!((1..20).contains(&figures.of("log_meta_updates_total", node)));
     }
+
     drivers.node_mut(leader).disk_stalls = true;
     drop(drivers.propose(leader, "d"));
     drivers.run(SECOND, |_| false);
@@ -212,6 +220,7 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
     metrics::with_local_recorder(&figures, || {
         let (mut drivers, leader) = led();
         drivers.run(SECOND, |_| false);
+
         let commit = drivers.node(leader).context.commit_index() as f64;
         let of = |peer| format!("{leader}/{peer}");
         let others = (1..=3).filter(|node| *node != leader);
@@ -221,10 +230,12 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
             assert_eq!(at("peer_inflight_bytes"), 0.0);
             assert!(at("peer_last_contact_seconds") < 1.0);
         }
+
         let lost = others.clone().next().expect("one");
         drivers.hub.isolate(lost, true);
         drivers.run(2 * SECOND, |_| false);
         assert!(figures.gauge("peer_last_contact_seconds", of(lost)) > 1.0);
+
         drivers.hub.isolate(leader, true);
         drivers.run(5 * SECOND, |drivers| drivers.node(leader).context.published().role != RaftRole::Leader);
         drivers.run(SECOND, |_| false);

@@ -178,6 +178,7 @@ impl Credentials {
         if let Some(warning) = &skipped {
             tracing::warn!("{warning}");
         }
+
         let cas = read_all(ca, "CA certificate")?;
         let chain = read_all(cert, "certificate")?;
         let crls = read_all(crl, "revocation list")?;
@@ -207,12 +208,14 @@ impl Credentials {
             return Err(IdentityError::NotPeer.into());
         };
         let node = Identity::peer_of(leaf, identity.cluster)?;
+
         let omits_own_ca = lacks_own_list(&cas, &crls);
         let own = OwnTrust::new(identity.cluster, cas, &crls)?;
         // Otherwise every peer would refuse it later.
         let chain = Chain::of(&key.cert).ok_or(IdentityError::Unreadable)?;
         own.verify(chain, Holder::Dialer(None), clock.now())
             .map_err(|error| CredentialsError::Untrusted(error.to_string()))?;
+
         let trust = PeerTrust::Own(own);
         Parts { cluster: identity.cluster, node, key, is_company: false, trust, omits_own_ca, clock }.build()
     }
@@ -331,6 +334,7 @@ impl Credentials {
         let Some(chain) = Chain::of(chain) else {
             return Err(TrustError::Untrusted("no certificate".to_owned()));
         };
+
         let holder = match dialled {
             true => Holder::Acceptor(node),
             false => Holder::Dialer(Some(node)),

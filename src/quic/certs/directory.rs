@@ -78,6 +78,7 @@ pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
         let pair = PemPair { cert: first.ok_or_else(none)?, key: read(&format!("{of}.key"))? };
         Authority::load(pair, read(&format!("{stem}.crl"))?)
     };
+
     let about = read("cluster.toml")?;
     let value = |key: &str| {
         let line = about.lines().find_map(|line| line.strip_prefix(key))?;
@@ -87,6 +88,7 @@ pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
         path: dir.join("cluster.toml"),
         source: io::Error::new(io::ErrorKind::InvalidData, "it names no cluster_id"),
     })?;
+
     Ok(ClusterCa {
         cluster,
         label: value("label").unwrap_or_default().to_owned(),

@@ -138,6 +138,7 @@ impl ExpiryMonitor {
         show(node, (GAUGE, "cert"), values, shown_ends);
         let values = ends.iter().map(|end| (end.name.clone(), end.warning));
         show(node, (WARNING, "cert"), values, shown_warnings);
+
         for (cert, near, left) in self.due(ends, now) {
             if near == ExpiryLevel::Expired && cert.ends_with("company-ca") {
                 tracing::warn!(
@@ -159,6 +160,7 @@ impl ExpiryMonitor {
                 );
             }
         }
+
         let thresholds = ends.iter().flat_map(End::thresholds);
         let waits = thresholds.map(|(_, from)| from.saturating_sub(now.as_secs()));
         waits.filter(|wait| *wait > 0).map(Duration::from_secs).fold(LOOK, Duration::min)
@@ -189,6 +191,7 @@ impl ExpiryMonitor {
             }
             self.said.insert(cert.clone(), (end, near.max(before)));
         }
+
         self.said.retain(|said, _| ends.iter().any(|end| end.name == *said));
         due
     }
@@ -215,6 +218,7 @@ mod tests {
                 said.push((day, near, left / DAY));
             }
         }
+
         let wanted = [
             (335, ExpiryLevel::Month, 30),
             (358, ExpiryLevel::Week, 7),
@@ -311,6 +315,7 @@ mod tests {
                 }
                 now = issued + lasts;
             }
+
             assert_eq!(said[0], (ExpiryLevel::Month, life / 12));
             assert_eq!(said[3..], [(ExpiryLevel::Expired, 0)]);
         }

@@ -152,6 +152,7 @@ pub fn renew(
     let dir = dir.as_ref();
     let ca = load(dir)?.days(days)?;
     let all = show(dir)?;
+
     let mut meant: Vec<&CertificateInfo> = Vec::new();
     let mut find = |who: String, is: &dyn Fn(&Role) -> bool| {
         let found = all.iter().filter(|info| info.role.as_ref().is_some_and(is));
@@ -159,12 +160,14 @@ pub fn renew(
         meant.extend(found);
         if meant.len() > before { Ok(()) } else { Err(CertsError::Nobody(who)) }
     };
+
     for node in nodes {
         find(format!("node {node}"), &|role| matches!(role, Role::Peer(of) | Role::Edge(of) if of == node))?;
     }
     for name in clients {
         find(format!("client {name}"), &|role| matches!(role, Role::Client(_, of) if of == name))?;
     }
+
     let files = reissue(dir, &ca, &meant)?;
     Ok(CertsReport { cluster: ca.cluster(), files })
 }
@@ -227,6 +230,7 @@ fn publish(staging: &Path, dir: &Path, plan: &Plan) -> Result<Vec<PathBuf>, Cert
         }
         sync_dir(dir)
     };
+
     match all() {
         Ok(()) => Ok(done),
         Err(error) => {

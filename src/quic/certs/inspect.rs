@@ -68,6 +68,7 @@ pub fn show(dir: impl AsRef<Path>) -> Result<Vec<CertificateInfo>, CertsError> {
         let leaf = read(dir, &name, stem)?.into_iter().next();
         all.extend(leaf);
     }
+
     let revoked = [revoked(dir, STEMS[0])?, revoked(dir, STEMS[1])?];
     for info in &mut all {
         let list = &revoked[usize::from(info.ca == STEMS[1])];
@@ -75,6 +76,7 @@ pub fn show(dir: impl AsRef<Path>) -> Result<Vec<CertificateInfo>, CertsError> {
         let signs = |ca: &&CertificateInfo| ca.ca == info.ca && ca.key_id == info.signer;
         info.trusted = info.is_ca || cas.iter().any(|ca| signs(&ca));
     }
+
     Ok(all)
 }
 
@@ -87,6 +89,7 @@ fn leaves(dir: &Path) -> Result<Vec<(String, &'static str)>, CertsError> {
         let files = [("peer", STEMS[0]), ("edge", STEMS[1])];
         found.extend(files.map(|(name, stem)| (format!("node-{node}/{name}.pem"), stem)));
     }
+
     let clients = dir.join("clients");
     if clients.is_dir() {
         let mut clients = names(&clients)?;
@@ -95,6 +98,7 @@ fn leaves(dir: &Path) -> Result<Vec<(String, &'static str)>, CertsError> {
         let file = |name: &String| (format!("clients/{name}"), STEMS[1]);
         found.extend(clients.iter().map(file));
     }
+
     found.retain(|(name, _)| dir.join(name).exists());
     Ok(found)
 }
@@ -134,6 +138,7 @@ fn inspect(der: &CertificateDer<'_>, name: &str, stem: &'static str) -> Option<C
     let subject = common_name(parsed.subject());
     let digest = ring::digest::digest(&ring::digest::SHA256, der);
     let (signer, key_id) = key_ids(&parsed);
+
     Some(CertificateInfo {
         file: name.into(),
         ca: stem,

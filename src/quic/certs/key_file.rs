@@ -23,6 +23,7 @@ impl KeyAccess {
             Ok(metadata) => metadata,
             Err(source) => return Err(CredentialsError::Read { path, source }),
         };
+
         let mode = metadata.mode() & 0o7777;
         let forbidden = match self {
             Self::Owner => 0o077,
@@ -31,6 +32,7 @@ impl KeyAccess {
         if mode & forbidden != 0 {
             return Err(CredentialsError::Mode { path, mode });
         }
+
         let owner = metadata.uid();
         let me = rustix::process::geteuid().as_raw();
         if may_use(owner, me) { Ok(()) } else { Err(CredentialsError::Owner { path, owner, me }) }

@@ -60,6 +60,7 @@ impl OwnTrust {
         for ca in &cas {
             roots.add(ca.clone()).map_err(|error| CredentialsError::Trust(error.to_string()))?;
         }
+
         let roots = Arc::new(roots);
         Ok(Self {
             cluster,

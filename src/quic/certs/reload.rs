@@ -104,6 +104,7 @@ impl Shared {
         if cluster != self.cluster || node != me {
             return Err(ReloadError::Other { node, cluster, me });
         }
+
         let mut report = ReloadReport::default();
         {
             let endpoint = lock(&self.endpoint);
@@ -111,6 +112,7 @@ impl Shared {
             if generation.is_some_and(|expected| expected != self.generation()) {
                 return Ok(report);
             }
+
             if new.peer_name().is_some() {
                 self.has_trusted_company.store(true, Ordering::SeqCst);
             }
@@ -122,6 +124,7 @@ impl Shared {
             current.credentials = new;
             report.generation = current.number;
         }
+
         self.reverify_all(&mut report);
         self.wake_dialers();
         self.reloaded.notify_one();
@@ -144,6 +147,7 @@ impl Shared {
             };
             let now = credentials.clock().now().as_secs();
             let step = before.replace(now).map_or(0, |before| now.abs_diff(before));
+
             if let Some(renewed) = credentials.renewed() {
                 tracing::info!("the node renews its certificate, whose dates do not fit the clock");
                 // This must not undo a reload with another secret. It fails only if the transport has ended.
@@ -151,6 +155,7 @@ impl Shared {
             } else if step > CLOCK_STEP_S {
                 self.wake_dialers();
             }
+
             tokio::time::sleep(CLOCK_INTERVAL).await;
         }
     }
@@ -190,6 +195,7 @@ impl Shared {
         if !self.strict_expiry {
             return None;
         }
+
         for link in self.open_links() {
             match self.judge(&link, true) {
                 Ok(()) => {}
@@ -199,6 +205,7 @@ impl Shared {
                 Err(_) => self.untrusted.notify_one(),
             }
         }
+
         let links = self.open_links();
         // An intermediate may expire before the certificate that it has issued.
         let all = links.iter().flat_map(|link| chain_of(&link.connection));

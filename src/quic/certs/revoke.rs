@@ -71,6 +71,7 @@ fn find(dir: &Path, all: &[CertificateInfo], whom: &Revoke) -> Result<Vec<Found>
     if let Some(ca) = found.iter().find(|info| info.is_ca) {
         return Err(CertsError::RevokeCa(ca.who.clone()));
     }
+
     if !found.is_empty() {
         let mut told = Vec::new();
         for info in found {
@@ -83,6 +84,7 @@ fn find(dir: &Path, all: &[CertificateInfo], whom: &Revoke) -> Result<Vec<Found>
         }
         return Ok(told);
     }
+
     match whom {
         Revoke::Node(node) => Err(CertsError::Nobody(format!("node {node}"))),
         Revoke::Client(name) => Err(CertsError::Nobody(format!("client {name}"))),
@@ -169,6 +171,7 @@ fn extended(before: &str, new: &[String]) -> Option<CertificateRevocationListPar
             invalidity_date: None,
         });
     };
+
     if !before.is_empty() {
         let der = CertificateRevocationListDer::from_pem_slice(before.as_bytes()).ok()?;
         let (_, list) = x509_parser::parse_x509_crl(&der).ok()?;
@@ -179,6 +182,7 @@ fn extended(before: &str, new: &[String]) -> Option<CertificateRevocationListPar
             entry(plain(one.raw_serial()), Duration::from_secs(since));
         }
     }
+
     for serial in new {
         entry(&bytes(serial)?, since_epoch());
     }

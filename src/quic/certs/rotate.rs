@@ -54,6 +54,7 @@ pub fn rotation(dir: impl AsRef<Path>) -> Result<Rotation, CertsError> {
     if dir.join(RETIRING).exists() {
         return Ok(Rotation::Retiring);
     }
+
     let mut lagging = Vec::new();
     for stem in STEMS {
         let next = certificates(dir, &next_stem(stem))?;
@@ -62,6 +63,7 @@ pub fn rotation(dir: impl AsRef<Path>) -> Result<Rotation, CertsError> {
         if !next.iter().all(|new| bundle.contains(new)) || lists.len() != bundle.len() {
             return Ok(Rotation::Trusting);
         }
+
         let mut cas = all.iter().filter(|info| info.is_ca && info.ca == stem);
         let new = cas.next_back().map(|info| info.key_id.clone());
         let leaves = all.iter().filter(|info| !info.is_ca && info.ca == stem);
@@ -70,6 +72,7 @@ pub fn rotation(dir: impl AsRef<Path>) -> Result<Rotation, CertsError> {
         let old = valid.filter(|info| Some(&info.signer) != new.as_ref());
         lagging.extend(old.map(|info| info.file.clone()));
     }
+
     Ok(match dir.join(ISSUING).exists() {
         false => Rotation::Trusted,
         true if lagging.is_empty() => Rotation::Issued,
@@ -104,6 +107,7 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
     if !dir.join(NEXT).is_dir() {
         make_next(dir, &label)?;
     }
+
     let mut files = Vec::new();
     for stem in STEMS {
         let new = PemPair {
@@ -114,6 +118,7 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         let crl = dir.join(format!("{stem}.crl"));
         let bundle = certificates(dir, stem)?;
         let lists = crls(dir, stem)?;
+
         // The list first: rustls refuses the certificates of a CA without one.
         if lists.len() < 2 {
             let list = first_crl(&new.issuer()?)?;
@@ -124,6 +129,7 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         }
         files.extend([crl, pem]);
     }
+
     Ok(files)
 }
 
@@ -164,9 +170,11 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         };
         let new = last(&pem, certificates(dir, stem)?)?;
         let list = last(&crl, crls(dir, stem)?)?;
+
         // The bundle first, so that each of its CAs has a list.
         replace(&pem, &new, false)?;
         replace(&crl, &list, false)?;
+
         let key = dir.join(format!("{stem}.key"));
         let next = dir.join(next_stem(stem) + ".key");
         if next.exists() {
@@ -175,6 +183,7 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         }
         files.extend([pem, crl]);
     }
+
     let next = dir.join(NEXT);
     fs::remove_dir_all(&next).map_err(|error| CertsError::write(&next, error))?;
     sync_dir(dir)?;
@@ -191,17 +200,20 @@ pub(super) fn reissue(dir: &Path, ca: &ClusterCa, old: &[&CertificateInfo]) -> R
             Some(Role::Client(role, name)) => ca.issue_client(*role, name)?,
             None => return Err(CertsError::Content(dir.join(&info.file))),
         };
+
         let cert = dir.join(&info.file);
         let key = cert.with_extension("key");
         if key.exists() {
             let stem = info.file.with_extension("");
             keep_old(dir, &key, &format!("{}-{}", stem.display(), info.serial))?;
         }
+
         // After an interruption here the old certificate is still there, so the step is repeated.
         replace(&key, &pair.key, true)?;
         replace(&cert, &pair.cert, false)?;
         files.extend([cert, key]);
     }
+
     Ok(files)
 }
 
@@ -250,6 +262,7 @@ mod tests {
         revoke(&dir, &Revoke::Node(2)).expect("revoked");
         // An explicit renewal readmits a client.
         renew(&dir, &[], &["back".to_owned()], LEAF_DAYS).expect("renewed");
+
         for _ in 0..2 {
             rotate(&dir, RotationStep::Trust, LEAF_DAYS).expect("trusted");
             let issued = rotate(&dir, RotationStep::Issue, LEAF_DAYS).expect("issued");
@@ -260,6 +273,7 @@ mod tests {
             assert_eq!(names, wanted.map(Path::new));
             rotate(&dir, RotationStep::Retire, LEAF_DAYS).expect("retired");
         }
+
         let all = show(&dir).expect("readable");
         let trusted = |name: &str| all.iter().any(|info| info.file == Path::new(name) && info.trusted);
         assert!(trusted("clients/back.pem") && !trusted("clients/gone.pem"));

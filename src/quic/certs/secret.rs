@@ -194,6 +194,7 @@ fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, Certs
             .map(|()| bytes)
             .map_err(|_| rcgen::Error::RingUnspecified)
     };
+
     let key = KeyPair::try_from([ED25519_PKCS8, &expand("key")?].concat())?;
     // A revocation list is matched to its CA by name, so the CAs of two secrets need different names.
     let [a, b, c, d, ..] = expand("name")?;

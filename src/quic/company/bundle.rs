@@ -94,6 +94,7 @@ impl CaBundle {
             Some(lists) if all_crls != crl => lists,
             _ => return whole.map(Self::new),
         };
+
         let verbatim = |why: &CompanyError| {
             let mut inner = Self::parse_verbatim(ca, crl.as_ref()).ok()?;
             inner.skipped = Some(joined.skipped(why));
@@ -119,6 +120,7 @@ impl CaBundle {
             parsed_crls = parse_lists(&crls).map_err(|why| crl.error(why))?;
             withdrawn = drop_revoked(&mut cas, |ca| is_listed(ca, &parsed_crls));
         }
+
         let mut roots = RootCertStore::empty();
         for certificate in &cas {
             roots.add(certificate.clone()).map_err(|error| ca.error(error))?;
@@ -133,6 +135,7 @@ impl CaBundle {
                 return Err(ca.error(SAME_SUBJECT));
             }
         }
+
         Ok(Inner { cas, roots, crls, parsed_crls, withdrawn, verbatim: None, skipped: None })
     }
 
@@ -149,6 +152,7 @@ impl CaBundle {
         if keys(chain.intermediates).any(|key| self.1.contains(&key)) {
             return Err(CertificateError::UnknownIssuer.into());
         }
+
         let lists: Vec<_> = self.0.parsed_crls.iter().collect();
         // The builder fails only if there is no list.
         let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
@@ -158,6 +162,7 @@ impl CaBundle {
             Usage::Client => KeyUsage::client_auth(),
             Usage::Server => KeyUsage::server_auth(),
         };
+
         let leaf = EndEntityCert::try_from(chain.leaf).map_err(|error| cause(error, usage))?;
         let path = leaf.verify_for_usage(
             ring_provider().signature_verification_algorithms.all,

@@ -43,12 +43,14 @@ impl StatedName {
         if text.to_ascii_lowercase().starts_with("conveyor-raft://") {
             return Err("this form counts only under the cluster's own CAs");
         }
+
         if text.contains("://") || text.starts_with("urn:") {
             let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic());
             if is_plain && text.starts_with(char::is_alphabetic) && !text.ends_with("://") {
                 return Ok(Self::uri(text));
             }
         }
+
         let host = text.strip_suffix('.').unwrap_or(text);
         match DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)) {
             Ok(_) => Ok(Self::dns(host)),

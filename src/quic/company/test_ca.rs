@@ -64,6 +64,7 @@ impl TestCa {
         params.serial_number = Some(serial.into());
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
         let signed = match parent {
             Some(parent) => params.signed_by(&key, &parent.issuer),
             None => params.self_signed(&key),
@@ -122,6 +123,7 @@ impl TestCa {
             reason_code: None,
             invalidity_date: None,
         };
+
         let list = CertificateRevocationListParams {
             this_update: since,
             next_update: date_time_ymd(2100, 1, 1),

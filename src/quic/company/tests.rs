@@ -54,6 +54,7 @@ fn similar_names_do_not_match() {
         "spiffe://example.org/sho",
     ];
     let ordinals = ["s://a/+0", "s://a/00", "s://a/18446744073709551615"];
+
     for (pattern, names) in
         [("raft-{id}.example.org", &dns[..]), ("spiffe://example.org/shop", &uris), ("s://a/{ordinal}", &ordinals)]
     {
@@ -109,6 +110,7 @@ fn lists_are_optional_but_an_unknown_status_is_never_allowed() {
     let issuer = TestCa::below(Some(&root), "issuer");
     let leaf = issuer.issue(&["a.test"]);
     assert_eq!(verdict(&root.bundle(), &leaf), "ok");
+
     for (lists, expected) in [
         (root.list(&[]) + &issuer.list(&[]), "ok"),
         (root.list(&[]) + &issuer.list(&[leaf.serial]), "Revoked"),
@@ -119,6 +121,7 @@ fn lists_are_optional_but_an_unknown_status_is_never_allowed() {
         let verdict = verdict(&root.bundle_with(&lists), &leaf);
         assert!(verdict.contains(expected), "{verdict}");
     }
+
     for (lists, expected) in [
         (issuer.list(&[]), "\"CN=root\" has no revocation list"),
         (root.list(&[]) + &root.list(&[issuer.serial]), "one complete list"),
@@ -197,6 +200,7 @@ fn a_node_names_the_cause_for_which_peers_would_refuse_its_certificate() {
         let error = made.expect_err(cause).to_string();
         assert!(error.contains(cause), "{error}");
     }
+
     let (one, other) = (ca.issue(&name), ca.issue(&name));
     let mixed = CompanyCertificate::from_pem(one.cert.as_bytes(), other.key.as_bytes());
     assert!(mixed.expect_err("mixed").to_string().contains("does not belong"));
@@ -232,9 +236,11 @@ fn texts_that_are_joined_without_a_line_break_all_count() {
         let cas = join(old.pem.clone() + &new.pem);
         let lists = join(old.list(&[]) + &new.list(&[]) + &issuer.list(&[revoked.serial]));
         let cas = CaBundle::from_pem(cas.as_bytes(), Some(lists.as_bytes())).expect("a bundle");
+
         assert_eq!((&*verdict(&cas, &leaf), cas.skipped()), ("ok", None));
         assert!(verdict(&cas, &revoked).contains("Revoked"));
     }
+
     for comment in ["#", "\n# ", "\n ", "\n-----"] {
         let cas = [old.pem.trim(), comment, &new.pem].concat();
         let cas = CaBundle::from_pem(cas.as_bytes(), None).expect("a bundle");
@@ -257,6 +263,7 @@ fn joined_texts_that_make_a_bundle_invalid_are_left_out_with_a_warning() {
         let lists = ca.list(&[revoked.serial]).trim().to_owned() + &more_lists;
         let cas = CaBundle::from_pem(cas.as_bytes(), Some(lists.as_bytes())).expect(why);
         let cas = cas.apart_from(own.bundle().cas()).expect(why);
+
         assert!(cas.skipped().expect(why).contains(why), "{why}");
         assert_eq!(cas.cas(), ca.bundle().cas());
         assert!(verdict(&cas, &revoked).contains("Revoked"));

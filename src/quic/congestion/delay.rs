@@ -105,10 +105,12 @@ impl Delay {
         self.recent.add(now, sample, self.path.get() / 2);
         self.standing.add(now, sample, self.path.get() * 3 / 2);
         self.settled.add(now, sample, sample);
+
         self.follow_probe(now, sent);
         if self.probe.is_some() {
             return false;
         }
+
         let before = self.settled.get();
         let queue = before.saturating_sub(self.path.get());
         let longest = match window {
@@ -129,6 +131,7 @@ impl Delay {
                 window: Some(flight - (flight as f64 * fall.div_duration_f64(before)) as u64),
             });
         }
+
         self.recent.get().saturating_sub(self.path.get()) < longest
     }
 
@@ -136,10 +139,12 @@ impl Delay {
         let Some(probe) = self.probe.as_mut().filter(|probe| sent > probe.began) else {
             return;
         };
+
         probe.least = probe.least.min(now - sent);
         if sent > probe.began + probe.before {
             probe.window = None;
         }
+
         if sent > probe.began + probe.before * PROBE_LENGTH {
             // Another flow that grows can hide the fall, but not the rise after it.
             let unmoved = |rtt: Duration| rtt.abs_diff(probe.least) < probe.fall / LEAST_SHARE;

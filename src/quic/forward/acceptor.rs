@@ -112,6 +112,7 @@ impl Answers {
                 *response = Bytes::new()
             }
         }
+
         let body = encode_reply(id, outcome, &self.limits, &mut batch.tail);
         splice(&body, &mut batch.burst, &mut batch.tail);
         batch.usage.add(traffic, len);
@@ -130,12 +131,14 @@ pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, 
         ready: Notify::new(),
         written: Notify::new(),
     });
+
     let in_use = &shared.in_use;
     in_use.declare_budget("proposals that peers passed on", &answers, |answers| {
         answers.held(Traffic::Proposals) + answers.held(Traffic::OfEarlierRelease)
     });
     in_use.declare_budget("questions of peers", &answers, |answers| answers.held(Traffic::Queries));
     in_use.declare_budget("responses that peers have not read", &answers, |answers| answers.held(Traffic::Responses));
+
     tokio::select! {
         end = take_requests(shared, link, recv, &answers) => end,
         end = send_answers(link, send, &answers) => end,
@@ -153,11 +156,13 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
         link.peer.counters.received(Kind::Forward, count);
         shared.deliver(events);
     };
+
     loop {
         match read_some(recv, &mut chunks).await {
             Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
             Err(end) => return end,
         }
+
         let malformed = loop {
             match frames.next_frame() {
                 Ok(None) => break None,
@@ -169,6 +174,7 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
                 Ok(Some(ForwardFrame::Reply(..))) => {}
                 Err(malformed) => break Some(malformed),
             }
+
             // A repeated id would be a repeated proposal.
             let Some((first, _)) = requests.front().filter(|(request, _)| request.id >= next_id) else {
                 break Some(Malformed::Order);
@@ -181,6 +187,7 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
                 answers.written.notified().await;
             }
         };
+
         deliver(&mut events);
         if let Some(malformed) = malformed {
             return End::Malformed(malformed);
@@ -206,6 +213,7 @@ fn admit(
             requests.push_front((request, payload));
             return false;
         }
+
         let forward = forward_of(request, payload, traffic, Arc::clone(answers));
         events.push(NetworkEvent::Forward { from, forward });
     }
@@ -271,12 +279,14 @@ mod tests {
             };
             (request, Bytes::from(vec![1; len]))
         }));
+
         let (from, mut events) = (ReplicaId::new(2, Default::default()), Vec::new());
         let mut waits = Vec::new();
         while !admit(from, &answers, &mut requests, &mut events) {
             waits.push(events.len());
             lock(&answers.state).usage = Usage::default();
         }
+
         let admitted = events.iter().map(|event| match event {
             NetworkEvent::Forward { forward, .. } => forward.payload.len(),
             _ => panic!("no forwarded command"),

@@ -44,6 +44,7 @@ async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
             Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
             Err(end) => return end,
         }
+
         let parsed = loop {
             match frames.next_frame() {
                 Ok(None) => break Ok(()),
@@ -52,6 +53,7 @@ async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
                 Err(malformed) => break Err(malformed),
             }
         };
+
         let count = outcomes.len() as u64;
         link.frames_in.fetch_add(count, Ordering::Relaxed);
         link.peer.counters.received(Kind::ForwardReply, count);

@@ -84,17 +84,20 @@ impl Forwards {
         let mut state = lock(&self.state);
         let was_wanted = state.wanted;
         let deadline = state.next_deadline;
+
         for forward in forwards {
             match state.refusal(&forward, now) {
                 Some(refusal) => refused.push((forward.reply, refusal)),
                 None => state.queue(forward, now),
             }
         }
+
         if state.next_deadline != deadline {
             self.earlier.notify_one();
         }
         let dial = state.wanted && !was_wanted;
         drop(state);
+
         self.pushed.notify_one();
         tell(refused);
         dial
@@ -156,6 +159,7 @@ impl Forwards {
                 self.pushed.notify_one();
             }
             tell(answers);
+
             let earlier = self.earlier.notified();
             match next {
                 Some(at) => {
@@ -183,11 +187,13 @@ impl Forwards {
                 self.deposed.notified().await;
                 continue;
             }
+
             let timeout = SILENCE + 3 * round_trip();
             self.push([Forward::query(STATUS_QUERY, timeout, drop)]);
             for _ in 0..STEPS {
                 tokio::time::sleep(timeout / STEPS).await;
             }
+
             let mut state = lock(&self.state);
             if state.is_deposed && state.is_silent {
                 let answers = state.clear();
@@ -213,6 +219,7 @@ impl Forwards {
         let mut outcomes = outcomes.into_iter();
         let mut answers = Answers::with_capacity(outcomes.size_hint().0);
         let mut state = lock(&self.state);
+
         let result = outcomes.try_for_each(|(id, outcome)| {
             if id >= state.next_id {
                 return Err(Malformed::Order);
@@ -229,6 +236,7 @@ impl Forwards {
         });
         let more = !state.waiting.is_empty();
         drop(state);
+
         if more {
             self.pushed.notify_one();
         }
@@ -307,6 +315,7 @@ impl State {
             bytes += len;
             answers.push((reply, Ok(outcome)));
         };
+
         for (forward, deadline) in std::mem::take(&mut self.waiting) {
             if deadline <= now {
                 late(forward.reply, forward.payload.len(), ForwardOutcome::Deadline)
@@ -314,6 +323,7 @@ impl State {
                 self.waiting.push_back((forward, deadline))
             }
         }
+
         let overdue = |_: &u64, sent: &mut Sent| sent.deadline <= now;
         for (_, sent) in self.in_flight.extract_if(overdue) {
             let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
@@ -321,6 +331,7 @@ impl State {
             late(sent.reply, sent.bytes, unknown);
         }
         self.bytes -= bytes;
+
         let waiting = self.waiting.iter().map(|(_, deadline)| *deadline);
         let in_flight = self.in_flight.values().map(|sent| sent.deadline);
         self.next_deadline = waiting.chain(in_flight).min();
@@ -350,12 +361,14 @@ impl State {
                 sequenced: forward.line,
             };
             burst.add(&request, &forward.payload);
+
             let sent = Sent { reply: forward.reply, bytes: forward.payload.len(), deadline: deadline + FORWARD_GRACE };
             self.sent_bytes += sent.bytes;
             self.in_flight.insert(self.next_id, sent);
             self.next_id += 1;
             taken += 1;
         }
+
         burst.finish();
         taken
     }
@@ -411,9 +424,11 @@ mod tests {
             let answers: Vec<_> = (0..FORWARDS).map(|_| push(&forwards).1).collect();
             let over = push(&forwards).1.try_recv();
             assert!(matches!(over, Ok(Ok(ForwardOutcome::Overloaded { .. }))));
+
             let mut burst = Burst::default();
             let sent = lock(&forwards.state).take(&mut burst, Instant::now());
             assert_eq!(sent, FORWARDS as u64);
+
             // Half have an answer when the connection ends.
             for id in numbers..numbers + sent / 2 {
                 let answered = forwards.answered([(id, ForwardOutcome::ShuttingDown)]);
@@ -421,11 +436,13 @@ mod tests {
             }
             numbers += sent;
             forwards.down(Duration::ZERO);
+
             let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
             let told = answers.iter().map(|answer| answer.try_recv());
             let lost = told.filter(|told| *told == Ok(Ok(unknown.clone())));
             assert_eq!(lost.count(), FORWARDS / 2);
             assert_eq!(forwards.queued(), 0);
+
             // A late answer changes nothing.
             let late = forwards.answered([(numbers - 1, ForwardOutcome::ShuttingDown)]);
             assert_eq!((late, forwards.queued()), (Ok(()), 0));
@@ -459,6 +476,7 @@ mod tests {
         let mut abandoned = pin!(forwards.until_abandoned(|| Duration::ZERO));
         let mut ends_within = async |time| tokio::time::timeout(time, &mut abandoned).await.is_ok();
         assert!(!ends_within(10 * SILENCE).await, "it still leads");
+
         forwards.set_deposed(true);
         assert!(!ends_within(SILENCE / 2).await);
         for probe in 2..6 {
@@ -466,8 +484,10 @@ mod tests {
             assert_eq!(forwards.answered([(probe, ForwardOutcome::Deadline)]), Ok(()));
             assert!(!ends_within(SILENCE).await);
         }
+
         assert_eq!(forwards.answered([(0, ForwardOutcome::Overtaking)]), Ok(()));
         assert_eq!(slow.try_recv(), Ok(Ok(ForwardOutcome::Overtaking)));
+
         let queued = push(&forwards).1;
         assert!(ends_within(2 * SILENCE).await);
         assert_eq!(lost.try_recv(), Ok(UNKNOWN));
@@ -523,12 +543,14 @@ mod tests {
                 waits,
                 reply: ForwardReply::new(move |answer| drop(told.send((number, answer)))),
             }]);
+
             if self.refuses || (!asks && !waits && is_full(self.all(), len, FORWARDS)) {
                 let full = ForwardOutcome::Overloaded { retry_after_ms: 10 };
                 let refusal = if self.refuses { Err(Unsent) } else { Ok(full) };
                 assert!(!dials);
                 return self.due.push((number, refusal));
             }
+
             assert_eq!(dials, !self.wanted);
             (self.wanted, self.used) = (true, true);
             let place = if asks { 0 } else { self.waiting.len() };
@@ -623,6 +645,7 @@ mod tests {
                 }
                 _ => {}
             }
+
             let got: BTreeMap<_, _> = answers.try_iter().collect();
             assert_eq!(got, model.due.drain(..).collect(), "step {step}");
             let bytes: usize = model.all().map(|proposal| proposal.len).sum();
@@ -634,6 +657,7 @@ mod tests {
             let in_time = |proposal: &Proposal| wakes.is_some_and(|at| at <= proposal.deadline);
             assert!(model.all().all(in_time), "step {step}");
         }
+
         model.real.end();
         model.real.try_again();
         assert_eq!(push(&model.real).1.try_recv(), Ok(Err(Unsent)), "ended");

@@ -153,6 +153,8 @@ impl Shared {
         let known = Versions::unpack(lock(&self.facts).knows_level);
         let known = Versions { level: known.level.max(FEATURES.1), ..known };
         let expects_another = !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
+
+        // Several checks may fail, and the first of them decides which code the peer gets.
         let (code, why) = if !(hello.proto_min..=hello.proto_max).contains(&PROTOCOL) {
             let min = hello.proto_min;
             let max = hello.proto_max;
@@ -228,6 +230,7 @@ impl Shared {
         if hello.class != LinkClass::Control {
             return;
         }
+
         // Larger frames are sent only at a feature level that the peer offers.
         let expected = FrameLimits::at_level(hello.facts.knows_level);
         let smaller = (hello.max_frame_body as usize) < expected.body || (hello.max_entry as usize) < expected.entry;
@@ -239,6 +242,7 @@ impl Shared {
                 "the peer's frame limit is below this node's; run the same version on both"
             );
         }
+
         if hello.heartbeat_ms != self.heartbeat_ms {
             tracing::warn!(
                 node = hello.node,

@@ -113,6 +113,7 @@ impl SendQueue {
         if numbers.is_some_and(|(of, _)| of != epoch) || state.reopen {
             return SendOutcome::Down;
         }
+
         let taken = match self.class {
             Class::Data | Class::Bulk => state.push_data(message, body, self.frame_limit()),
             Class::Control => state.push_control(message, body, self.replies),
@@ -121,9 +122,12 @@ impl SendQueue {
             state.refused = true;
             return SendOutcome::Full;
         }
+
         if let Some((_, seq)) = numbers.filter(|_| !self.replies) {
             state.asked(seq);
         }
+
+        // The writer needs the lock at once, so it is woken only after the lock is free.
         let wake = std::mem::take(&mut state.writer_waits);
         drop(state);
         if wake {
@@ -158,6 +162,7 @@ impl SendQueue {
             state.writer_waits = true;
             return None;
         }
+
         burst.append(&mut state.chunks);
         if !state.tail.is_empty() {
             let tail = state.tail.split().freeze();
@@ -166,6 +171,8 @@ impl SendQueue {
         burst.extend(state.slots.drain(..).map(|(_, bytes)| bytes));
         state.writer_waits = false;
         let frames = std::mem::take(&mut state.frames);
+
+        // Compression is slow, so it runs without the lock that `push` needs.
         if let Some(compressor) = state.compressor.clone() {
             let plain = std::mem::take(&mut state.plain);
             drop(state);
@@ -194,6 +201,8 @@ impl SendQueue {
         if !tail.is_empty() {
             burst.push(tail.freeze());
         }
+
+        // The epoch may have ended while the lock was free, and its count of bytes with it.
         let mut state = lock(&self.state);
         if state.epoch == Some(epoch) {
             state.bytes = (state.bytes + encoded).saturating_sub(counted);
@@ -286,6 +295,7 @@ impl State {
             self.bytes -= bytes.len();
             self.frames -= 1;
         }
+
         let mut bytes = BytesMut::with_capacity(HEADER + MAX_FIXED + len);
         encode_into(message, len, &mut bytes);
         for run in body {
@@ -316,6 +326,7 @@ fn encode(
     if is_compressed {
         mark_compressed(&mut tail[start..]);
     }
+
     let head = tail.len() - start;
     for run in body {
         splice(run, chunks, tail);
@@ -419,6 +430,7 @@ mod tests {
             let body = std::slice::from_ref(body);
             assert_eq!(queue.push(&append(7), body), SendOutcome::Sent);
         }
+
         let (frames, burst) = take_all(&queue);
         let lengths: Vec<usize> = burst.iter().map(Bytes::len).collect();
         let head = HEADER + 56;
@@ -457,12 +469,14 @@ mod tests {
         let big = std::slice::from_ref(&big);
         assert_eq!(queue.push(&append(7), big), SendOutcome::Sent);
         assert_eq!(queue.push(&append(7), big), SendOutcome::Full);
+
         let (_, burst) = take_all(&queue);
         let total: usize = burst.iter().map(Bytes::len).sum();
         assert_eq!(queue.push(&append(7), big), SendOutcome::Full, "not written yet");
         assert!(!queue.written(7, 1), "still no room");
         assert!(queue.written(7, total - 1), "told once");
         assert!(!queue.written(7, 0));
+
         for _ in 0..QUEUE_FRAMES {
             assert_eq!(queue.push(&append(7), &[]), SendOutcome::Sent);
         }
@@ -476,12 +490,14 @@ mod tests {
         queue.open(7);
         assert_eq!(queue.push(&append(6), &[]), SendOutcome::Down);
         assert_eq!(queue.push(&append(7), &[]), SendOutcome::Sent);
+
         queue.open(8);
         let mut burst = Vec::new();
         assert_eq!(queue.try_take(7, &mut burst), Some(Dequeued::Closed));
         assert_eq!(queue.try_take(8, &mut burst), None, "nothing of the old epoch");
         queue.close(7);
         assert_eq!(queue.push(&append(8), &[]), SendOutcome::Sent, "still open");
+
         queue.reopen();
         assert_eq!(queue.try_take(8, &mut burst), Some(Dequeued::Reopen));
         assert_eq!(queue.push(&append(8), &[]), SendOutcome::Down);
@@ -501,9 +517,11 @@ mod tests {
             let mut burst = Vec::new();
             assert_eq!(queue.try_take(epoch, &mut burst), None);
             assert!(!queue.written(epoch, 0), "no refusal of this epoch");
+
             let push = || queue.push(&append(epoch), std::slice::from_ref(&small));
             let taken = (0..).take_while(|_| push() == SendOutcome::Sent);
             assert_eq!(taken.count(), QUEUE_FRAMES, "epoch {epoch}");
+
             if epoch % 3 > 0 {
                 queue.reopen();
             }
@@ -538,6 +556,7 @@ mod tests {
             };
             Message::Append(AppendEntries { seq, ..append })
         };
+
         for seq in 1..=3 {
             assert_eq!(queue.push(&number(seq), &[]), SendOutcome::Sent);
         }
@@ -546,6 +565,7 @@ mod tests {
         assert_eq!(lock(&queue.state).unanswered.len(), 1, "an answer of this epoch");
         std::thread::sleep(Duration::from_millis(2));
         assert!(queue.unanswered_for() >= Some(Duration::from_millis(2)));
+
         for seq in 4..2 * UNANSWERED as u64 {
             lock(&queue.state).asked(seq);
         }
@@ -553,6 +573,7 @@ mod tests {
         assert_eq!(lock(&queue.state).unanswered[0].0, 3, "the oldest stays");
         queue.answered(&reply(7, 2 * UNANSWERED as u64));
         assert_eq!(queue.unanswered_for(), None);
+
         lock(&queue.state).asked(9);
         queue.open(8);
         assert_eq!(queue.unanswered_for(), None, "another epoch begins without");
@@ -572,9 +593,11 @@ mod tests {
                 state: Default::default(),
             })
         };
+
         for round in 0..2 * QUEUE_CONTROL as u64 {
             assert_eq!(queue.push(&reply(round), &[]), SendOutcome::Sent);
         }
+
         let (frames, burst) = take_all(&queue);
         assert_eq!((frames, burst.len()), (QUEUE_CONTROL, QUEUE_CONTROL));
         let mut newest = BytesMut::new();
@@ -606,6 +629,7 @@ mod tests {
             if self.epoch.is_none() || self.reopen || stale {
                 return SendOutcome::Down;
             }
+
             let (bytes, count) = (self.bytes(), self.frames.len());
             match (queue.class, queue.replies) {
                 (Class::Control, false) => self.frames.retain(|(of, _)| *of != kind),
@@ -617,6 +641,7 @@ mod tests {
                 }
                 _ => {}
             }
+
             let mut head = BytesMut::new();
             encode_into(message, body.len(), &mut head);
             self.frames.push((kind, vec![head.freeze(), body.clone()]));
@@ -705,6 +730,7 @@ mod tests {
                     }
                 }
             }
+
             let counts = (queue.queued(), queue.held() > 0, queue.unanswered());
             let recount = (model.bytes(), model.bytes() > 0, model.unanswered.len());
             assert_eq!(counts, recount, "step {step}");

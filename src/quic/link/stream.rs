@@ -100,6 +100,7 @@ impl<'a> Io<'a> {
                 Dequeued::Closed => return End::Superseded,
                 Dequeued::Reopen => return End::Reopen,
             };
+
             let written = |bytes| {
                 if queue.written(self.epoch, bytes) && self.link.dialled {
                     self.shared.emit(NetworkEvent::Writable { node: self.link.peer.node, epoch: self.epoch });
@@ -136,11 +137,14 @@ impl<'a> Io<'a> {
         let mut order = Order::new(self.epoch);
         let mut events = Vec::new();
         let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
+
         loop {
             match read_some(recv, &mut chunks).await {
                 Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
                 Err(end) => return end,
             }
+
+            // The frames before a malformed one are valid, so they are delivered before the stream ends.
             let parsed = self.parse(&mut frames, &mut order, &mut events).await;
             self.deliver(&mut events);
             if let Err(malformed) = parsed {
@@ -156,6 +160,7 @@ impl<'a> Io<'a> {
         events: &mut Vec<NetworkEvent>,
     ) -> Result<(), Malformed> {
         while let Some(len) = frames.ready()? {
+            // Undelivered events hold credits too, so they go to the core before this task waits for more.
             let held = match (self.class, self.link.dialled) {
                 (Class::Data | Class::Bulk, false) => Held::new(match self.link.credits.try_take(len) {
                     Some(room) => room,
@@ -166,6 +171,7 @@ impl<'a> Io<'a> {
                 }),
                 _ => Held::default(),
             };
+
             let Some(frame) = frames.next_frame()? else {
                 break;
             };
@@ -174,6 +180,7 @@ impl<'a> Io<'a> {
             if self.link.dialled {
                 self.send_queue().answered(&frame.message);
             }
+
             events.push(NetworkEvent::Message {
                 from: self.link.replica,
                 message: frame.message,
@@ -213,6 +220,7 @@ pub(in crate::quic) async fn write_all(
         written(some.bytes);
         rest = rest.get_mut(some.chunks..).unwrap_or_default();
     }
+
     burst.clear();
     Ok(())
 }

@@ -43,6 +43,7 @@ fn both_streams_of_a_peer_go_on_when_there_is_room_for_both() {
         });
         // Both wait now.
         tokio::task::yield_now().await;
+
         drop(handled);
         for _ in 0..10 {
             tokio::task::yield_now().await;

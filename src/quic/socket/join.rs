@@ -71,6 +71,7 @@ impl Joiner {
             }
             self.send(batch)?;
         }
+
         let holds = full && 2 * next.contents.len() <= self.capacity(next);
         if holds {
             state.hold(next);
@@ -127,6 +128,7 @@ impl Joiner {
                 }
                 again |= take(&mut batch.grew) || self.send(batch).is_err();
             }
+
             if again {
                 // A connection with more to send does the same, so the two take turns.
                 cx.waker().wake_by_ref()

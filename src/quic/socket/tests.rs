@@ -121,6 +121,7 @@ async fn only_full_batches_wait_and_not_for_a_timer() {
         send(&socket, 1, bytes);
     }
     assert_eq!(recorder.calls(), [1, 9, 11]);
+
     for _ in 0..2 {
         for port in [1, 2].repeat(5) {
             send(&socket, port, 10 * MTU);
@@ -129,6 +130,7 @@ async fn only_full_batches_wait_and_not_for_a_timer() {
         turns(3).await;
         assert_eq!(recorder.calls(), [10, 10]);
     }
+
     drop(socket);
     turns(3).await;
     assert_eq!(Arc::strong_count(&recorder.0), 1, "the socket is closed");
@@ -181,6 +183,7 @@ async fn accepted_datagrams_leave_unchanged_and_in_order_although_the_socket_fil
     let (recorder, socket) = Recorder::socket();
     let (mut random, mut accepted) = (Random::new(1), Vec::new());
     let bytes = random.bytes(100_000);
+
     for _ in 0..2000 {
         recorder.set_full(random.chance(300));
         let segment = [1200, 8952, MTU][random.index(12).min(2)];
@@ -189,11 +192,13 @@ async fn accepted_datagrams_leave_unchanged_and_in_order_although_the_socket_fil
         let contents = &bytes[random.index(10_000)..][..len];
         let mut next = batch(random.below(2) as u16, segment, contents);
         next.ecn = random.chance(50).then_some(EcnCodepoint::Ect0);
+
         if socket.try_send(&next).is_ok() {
             accepted.extend(datagrams(&next));
         }
         turns(random.chance(100).into()).await;
     }
+
     recorder.set_full(false);
     turns(3).await;
     let mut sent = lock(&recorder.0).calls.concat();

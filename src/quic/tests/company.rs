@@ -209,10 +209,12 @@ fn a_signature_that_is_in_neither_bundle_does_not_join_the_trusts() {
     let [ca, cert, key, list] = [&own.pem, &leaf.cert, &leaf.key, &list].map(String::as_bytes);
     let credentials = Credentials::from_pem(ca, cert, key, list).expect("credentials");
     let both = credentials.clone().with_company_trust(site.cas.clone(), pattern()).expect("apart");
+
     let [uri, dns] = site.own_names(2);
     let (mut by_company, mut by_own) = (site.ca.issue(&[&uri, &dns]), own.issue(&["raft-2.test"]));
     by_company.cert += &own.cross_sign(&site.ca, "company");
     by_own.cert += &site.ca.cross_sign(&own, "own");
+
     // Each passes one trust alone.
     for (leaf, alone) in [(by_company, credentials), (by_own, site.credentials(1, Step::Company))] {
         let certificate = leaf.certificate();

@@ -84,11 +84,13 @@ impl State {
         // A long header of type 3. The bit between them may be greased.
         let is_retry = bytes.first().is_some_and(|first| first & 0xb0 == 0xb0);
         self.retries += usize::from(is_retry);
+
         let link = *self.links.get(&(from, to)).unwrap_or(&self.all);
         if link.cut || bytes.len() > link.mtu || self.random.below(1_000_000) < link.lost_ppm {
             self.lost += 1;
             return;
         }
+
         let now = Instant::now();
         let mut leaves = now;
         if link.rate > 0 {
@@ -101,6 +103,7 @@ impl State {
             leaves += Duration::from_secs_f64(bytes.len() as f64 / link.rate as f64);
             *sent_by = leaves;
         }
+
         let copies = 1 + u64::from(self.random.below(1000) < link.twice);
         for _ in 0..copies {
             let jitter = self.random.below(link.jitter.as_micros() as u64 + 1);
@@ -217,6 +220,7 @@ impl AsyncUdpSocket for MemSocket {
             if count > 0 {
                 return Poll::Ready(Ok(count));
             }
+
             inbox.waker = Some(cx.waker().clone());
             let Some(((at, _), _)) = inbox.coming.first_key_value() else {
                 return Poll::Pending;

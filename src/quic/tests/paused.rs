@@ -244,6 +244,7 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         (|hello| hello.to_incarnation = OTHER, CloseCode::WrongDestination),
         (|hello| hello.facts.needs_level = 99, CloseCode::FeatureLevel),
     ];
+
     let local = LocalNode::new();
     let (two, class) = (local.listen(2), LinkClass::Control);
     let shown = || local.peer.counters.class(class).clone();
@@ -256,6 +257,7 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
     assert_eq!((shown().state, call.code()), (LinkState::Up, None));
     let mut epochs = HashSet::from([call.hello.epoch]);
     drop(call);
+
     for (nth, (change, code)) in cases.into_iter().enumerate() {
         let since = Instant::now();
         let mut call = Call::next(&two).await;
@@ -265,6 +267,7 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         assert_eq!(call.code(), Some(code), "case {nth}");
         assert_eq!((shown().state, shown().connects), (LinkState::Down, 1));
     }
+
     let mut refusals = shown().downs;
     refusals.retain(|down| *down != ("shutdown", 1));
     assert_eq!(refusals, local.shared.refusals.counts());
@@ -290,6 +293,7 @@ async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
                 }
                 _ => {}
             }
+
             let mut random = lock(&local.shared.random).clone();
             let wait = backoff.after(&Reason::Timeout, |limit| random.up_to(limit));
             close(&call.connection, code);
@@ -314,6 +318,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
         let (two, peer) = (local.listen(2), Arc::clone(&local.peer));
         let queue = peer.send_queue(class.messages().expect("of the core"), false);
         local.dial(class, 2);
+
         for round in 1..=2 {
             let mut call = Call::next(&two).await;
             local.answer(&mut call, |_| ()).await;
@@ -327,6 +332,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
                     assert!(matches!(reset, Ok(Ok(Some(_)))), "{reset:?}");
                     call.streams = call.connection.accept_bi().await.expect("a stream");
                 }
+
                 if !stalls {
                     queue.reopen();
                 }
@@ -335,6 +341,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
                 let limit = (QUICK + STALL) * stalls.into();
                 assert!(since.elapsed().abs_diff(limit) < MOMENT);
             }
+
             sleep(MOMENT).await;
             assert_eq!((call.code(), queue.held()), (Some(code), 0));
             let shown = peer.counters.class(class).clone();
@@ -353,12 +360,14 @@ async fn a_peer_has_moved_to_its_advertised_address_until_the_old_one_answers() 
         *lock(&local.peer.other_addresses) = vec![at(3).to_string()];
         let new = local.listen(3);
         local.dial(LinkClass::Control, 2);
+
         let mut call = Call::next(&new).await;
         let advertise = |hello: &mut Hello| hello.facts.peer_address = at(advertised).to_string();
         local.answer(&mut call, advertise).await;
         assert!(!moved(), "the old address is still being asked");
         sleep(HELLO_TIMEOUT).await;
         assert_eq!(moved(), advertised == 3);
+
         let (old, since) = (local.listen(2), Instant::now());
         // The end of the first question may still arrive.
         let asked = || timeout(MINUTE, old.accept(LinkClass::Control));
@@ -376,6 +385,7 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
     local.configure(2);
     local.peer.accepted_from(LinkClass::Control, at(2), "");
     let (member, stranger) = (local.listen(2), local.listen(3));
+
     for (pending, from, admitted, retries) in [
         (RETRY_FROM - 1, &stranger, true, 0),
         (RETRY_FROM, &stranger, true, 1),
@@ -390,6 +400,7 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
         assert_eq!((dialled.is_ok(), retried), (admitted, retries), "{pending}");
         sleep(HELLO_TIMEOUT + MOMENT).await;
     }
+
     let refusals = local.shared.refusals.counts();
     assert_eq!(refusals, [("overloaded", 1), ("timeout", 4)]);
 }
@@ -407,6 +418,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
         let two = local.listen(2).adjusted(|config| {
             config.initial_rtt(Duration::from_millis(1));
         });
+
         let cut = Link { cut: true, ..Link::default() };
         local.net.set(at(1), at(2), cut);
         let mut attempt = Box::pin(connect(&two));
@@ -414,6 +426,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
         local.net.set(at(2), at(1), cut);
         drop(attempt);
         sleep(10 * MOMENT).await;
+
         local.net.set(at(1), at(2), Link::default());
         local.net.set(at(2), at(1), Link::default());
         let mut calls = Vec::new();
@@ -421,6 +434,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
             calls.push(local.greet(connect(&two).await, 2).await);
         }
         sleep(HELLO_TIMEOUT).await;
+
         let expected = Vec::from_iter((!connects).then_some(("timeout", 1)));
         assert_eq!(local.shared.refusals.counts(), expected);
         assert!(calls.iter().all(|call| call.code().is_none()));
@@ -439,6 +453,7 @@ async fn beyond_the_connection_limit_only_a_member_is_admitted_until_it_is_refus
     local.configure(2);
     local.peer.accepted_from(LinkClass::Control, at(2), "");
     let (member, stranger) = (local.listen(2), local.listen(3));
+
     // Attempts that get no answer fill all places but one.
     let credentials = local.certs.credentials(1).expect("credentials");
     let config = client_config(credentials.client(), Default::default());
@@ -446,12 +461,14 @@ async fn beyond_the_connection_limit_only_a_member_is_admitted_until_it_is_refus
     let places = 2 * (2 * CONNECTIONS_PER_PEER + CONNECTIONS_OVER);
     let attempts: Result<Vec<_>, _> = (1..places).map(attempt).collect();
     let (_attempts, mut open) = (attempts.expect("begun"), Vec::new());
+
     for (from, admitted, retries) in [(&stranger, true, 0), (&stranger, false, 0), (&member, true, 1)] {
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
         let retried = local.net.take_retries();
         assert_eq!((dialled.is_ok(), retried), (admitted, retries));
         open.push(dialled);
     }
+
     let server = server_config(&local.in_a_century(), Default::default());
     local.endpoint.set_server_config(Some(server));
     connect(&member).await.closed().await;
@@ -467,6 +484,7 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
         local.accept();
         local.dial(LinkClass::Control, 2);
         let (mut dialled, accepted) = (Call::next(&two).await, connect(&two).await);
+
         local.trust(if trusted { local.certs.credentials(1).expect("credentials") } else { of_another_ca() });
         local.answer(&mut dialled, |_| ()).await;
         let mut streams = accepted.open_bi().await.expect("a stream");
@@ -474,6 +492,7 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
         hello.facts.meta_seq = 5;
         send_hello(&mut streams.0, &hello).await.expect("sent");
         sleep(MOMENT).await;
+
         let accepted = Call { connection: accepted, streams, hello };
         let code = (!trusted).then_some(CloseCode::Rotating);
         assert_eq!([dialled.code(), accepted.code()], [code; 2]);
@@ -503,6 +522,7 @@ async fn a_backdated_certificate_is_cut_when_it_or_its_intermediate_expires() {
         let issuer = TestCa::valid(Some(&root), "issuer", 1030, issuer_end);
         let mut leaf = issuer.leaf(&["raft.test"]).valid(1000, leaf_end).issue().without_intermediates();
         leaf.cert = [&leaf.cert, unused, &issuer.pem].join("\n");
+
         let mut theirs = options(&local.certs, 2);
         theirs.credentials = theirs.credentials.presenting(&leaf.certificate());
         let own = local.certs.credentials(1).expect("credentials");
@@ -512,6 +532,7 @@ async fn a_backdated_certificate_is_cut_when_it_or_its_intermediate_expires() {
         local.accept();
         let two = RawEnd::over(theirs, local.net.socket(at(2))).expect("an endpoint");
         let call = local.greet(connect(&two).await, 2).await;
+
         for (now, expected) in [(end, None), (end + 1, Some(CloseCode::Rotating))] {
             let now = Duration::from_secs(now);
             WRONG_CLOCK.set(Some(now));
@@ -543,6 +564,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
     let two = local.listen(2);
     local.accept();
     let _accepted = local.greet(connect(&two).await, 2).await;
+
     let mut calls = Vec::new();
     for class in [LinkClass::Data, LinkClass::Control] {
         local.dial(class, 2);
@@ -550,10 +572,12 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
         local.answer(&mut call, |_| ()).await;
         calls.push(call);
     }
+
     let links = local.shared.peer_transport(2).links;
     let listed: Vec<_> = links.iter().map(|link| (link.class, link.dialled)).collect();
     let (control, data) = (LinkClass::Control, LinkClass::Data);
     assert_eq!(listed, [(control, true), (data, true), (data, false)]);
+
     calls[1].streams.0.write_all(&[0xff; 64]).await.expect("sent");
     // Node 2 ends no stream, so that node 1 cannot open a third one.
     for _ in 0..2 {

@@ -135,6 +135,7 @@ fn golden_forward_frames() {
          7500000000000000 7200000008000000 636f6d6d616e6473 0000000000000000 0000000000000000 \
          7200000001000000 62",
     ];
+
     let samples = samples();
     assert_eq!(samples.len(), expected.len());
     for ((_, bytes, frame), expected) in samples.iter().zip(expected) {
@@ -184,6 +185,7 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
             bytes[at] = value;
             decode(true, bytes)
         };
+
         assert_eq!(with(0, 0x3c), Err(Malformed::WrongStream(0x3c)));
         assert_eq!(with(1, 1), Err(Malformed::Reserved));
         assert_eq!(with(15, 0x80), Err(field("a term over 48 bits")));
@@ -196,6 +198,7 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
         for at in 34..40 {
             assert_eq!(with(at, 1), Err(Malformed::Reserved));
         }
+
         let has_index = matches!(outcome, Of::Applied { .. } | Of::Unknown { .. });
         if !has_index {
             assert_eq!(with(24, 1), Err(field("an index in a refusal")));
@@ -203,6 +206,7 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
                 assert_eq!(with(8, 1), Err(field("a term in a refusal")));
             }
         }
+
         // A body that is one byte longer, with its length.
         let mut longer = good.to_vec();
         longer.push(b'x');
@@ -214,6 +218,7 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
         } else {
             assert_eq!(told, Err(more), "{outcome:?}");
         }
+
         // And every shorter one.
         for less in 1..=good.len() - 40 {
             let mut shorter = good[..good.len() - less].to_vec();
@@ -233,6 +238,7 @@ fn texts_of_replies_are_utf8_and_short() {
     let mut bytes = good.to_vec();
     bytes[40] = 0xff;
     assert_eq!(decode(true, bytes), Err(bad));
+
     let mut long = good[..40].to_vec();
     long.extend(vec![b'x'; 1025]);
     long[4..8].copy_from_slice(&1025u32.to_le_bytes());
@@ -240,6 +246,7 @@ fn texts_of_replies_are_utf8_and_short() {
     long.pop();
     long[4..8].copy_from_slice(&1024u32.to_le_bytes());
     decode(true, long).expect("of the length that is told at most");
+
     // What is too long is told as far as it goes, and never cut within a letter.
     let told = decode(true, reply_bytes(&Of::Failed("ä".repeat(1000)))).expect("valid");
     let expected = Of::Failed("ä".repeat(512));
@@ -255,6 +262,7 @@ fn lengths_of_forwards_are_refused_before_the_body_is_gathered() {
         bytes[4..8].copy_from_slice(&(len as u32).to_le_bytes());
         decode(replies, bytes)
     };
+
     let asked = request_bytes(request(), b"a command");
     let told = reply_bytes(&outcomes()[0]);
     for (replies, good, limit) in [(false, asked, limits.entry), (true, told, limits.body)] {
@@ -291,6 +299,7 @@ fn forwards_keep_to_their_class() {
             }
         }
     }
+
     let mut heartbeat = BytesMut::new();
     let message = Message::Heartbeat(Heartbeat {
         term: 1,

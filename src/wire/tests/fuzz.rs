@@ -72,6 +72,7 @@ fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
             fuzz::stream(&bytes, LIMIT).expect("holds");
         }
     }
+
     for _ in 0..runs(40_000) {
         let mut bytes = corpus[rng.index(corpus.len())].clone();
         // Now and then another behind it.

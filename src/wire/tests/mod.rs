@@ -246,6 +246,7 @@ fn golden_frames() {
              6700000000000000 0400000000000000"
         ),
     ];
+
     for (message, expected) in samples().iter().zip(expected) {
         let mut out = BytesMut::new();
         encode_into(message, body(message).len(), &mut out);
@@ -279,6 +280,7 @@ fn bad_fields(message: &Message) -> Vec<(usize, u8, Malformed)> {
     let state = field("an unknown state");
     let flag = field("a flag that is neither 0 nor 1");
     let zeros = |range: std::ops::Range<usize>| range.map(|at| (at, 1, Malformed::Reserved));
+
     match message {
         Message::Append(_) => {
             bad.extend([(39, 0x80, wide_index), (46, 1, wide_term), (55, 0x80, wide_index)]);
@@ -411,6 +413,7 @@ fn counts_must_fit_the_body() {
         let error = decode(&message, &[out.freeze()]).expect_err("refused");
         assert_eq!(error.code(), expected, "count {count}");
     }
+
     let empty = Message::Append(AppendEntries { count: 0, ..good });
     let mut out = BytesMut::new();
     encode_into(&empty, 0, &mut out);
@@ -491,6 +494,7 @@ fn mutated_and_random_frames_never_panic() {
                 _ => bytes.truncate(at),
             }
         }
+
         let bytes = Bytes::from(bytes);
         let whole = decode(message, std::slice::from_ref(&bytes));
         let cut = rng.index(bytes.len() + 1);
@@ -542,6 +546,7 @@ fn hello_is_pinned_and_comes_back() {
     assert_eq!(Hello::length(fixed), Ok(bytes.len()));
     assert_eq!(bytes.len(), 128 + 24 + 2 + 3 + 2 + 11);
     assert_eq!(&bytes[..16], b"cnvyraft\xaa\x00\x01\x00\x03\x00\x01\x03");
+
     let at = |from: usize, len: usize| bytes[from..from + len].to_vec();
     assert_eq!(at(16, 8), [4, 0, 0, 0, 5, 0, 0, 0]);
     assert_eq!(at(24, 16), [6; 16]);
@@ -595,6 +600,7 @@ fn malformed_hellos_are_refused() {
     assert_eq!(with(124, 1), Err(HelloError::Reserved));
     assert_eq!(with(153, 0xff), Err(HelloError::Address));
     assert_eq!(with(154, 0xff), Err(HelloError::Address));
+
     for cut in 0..good.len() {
         let mut bytes = good[..cut].to_vec();
         Hello::decode(&bytes).expect_err("cut off");
@@ -603,6 +609,7 @@ fn malformed_hellos_are_refused() {
             Hello::decode(&bytes).expect_err("cut off, and it says so");
         }
     }
+
     let mut fixed = *good.first_chunk::<HELLO_FIXED>().expect("long enough");
     for (len, fine) in [(0, false), (127, false), (128, true), (512, true), (513, false)] {
         fixed[8..10].copy_from_slice(&u16::to_le_bytes(len));

@@ -44,6 +44,7 @@ fn a_request_wakes_a_driver_that_falls_asleep() {
             let inbox = Arc::clone(&inbox);
             thread::spawn(move || request(&inbox, number))
         });
+
         block_on(async {
             inbox.attach().await;
             let (mut queues, mut sum) = (Queues::default(), 0);
@@ -54,6 +55,7 @@ fn a_request_wakes_a_driver_that_falls_asleep() {
                 }
             }
         });
+
         for caller in callers {
             caller.join().expect("no panic");
         }
@@ -67,6 +69,7 @@ fn a_turn_requested_during_a_turn_follows_it() {
         let inbox = Arc::new(Inbox::default());
         let theirs = Arc::clone(&inbox);
         let applier = thread::spawn(move || theirs.request_turn());
+
         block_on(async {
             inbox.attach().await;
             let mut queues = Queues::default();
@@ -79,6 +82,7 @@ fn a_turn_requested_during_a_turn_follows_it() {
             inbox.take(&mut queues);
             assert!(queues.is_empty(), "one turn is enough");
         });
+
         applier.join().expect("no panic");
     });
 }

@@ -91,6 +91,7 @@ fn withdraw(state: &State, mut meanwhile: impl FnMut()) -> Withdrawal {
 fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
     let mut current = state.current();
     withdraw(state, || ());
+
     for index in entries {
         if state.is_wanted() {
             state.update(&current);
@@ -101,6 +102,7 @@ fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
         current.state.machine.apply(&context, ());
         current.at = LogId::new(term, index);
     }
+
     let _ = state.reached.raise(current.at.index, current.at.index);
     state.memory_views().expect("in memory").retire(state.index());
     drop(current);
@@ -169,6 +171,7 @@ fn a_reader_gets_the_rebuilt_state_and_never_half_a_change() {
         apply(&state, 1..=1);
         let theirs = Arc::clone(&state);
         let reader = thread::spawn(move || block_on(theirs.applied_async()).expect("rebuilt"));
+
         let with = |count| InMemory::new(Count(count));
         let mut current = state.current();
         withdraw(&state, || ());
@@ -176,10 +179,12 @@ fn a_reader_gets_the_rebuilt_state_and_never_half_a_change() {
         state.fail(&replica_error::ApplyError::AppliedSkipped(2));
         drop(current);
         assert_eq!(state.release(), None);
+
         let mut current = state.current();
         current.state.machine = with(1);
         state.end_rebuild(current.try_view().ok(), None);
         drop(current);
+
         assert_current(&reader.join().expect("no panic"), 1);
     });
 }

@@ -22,6 +22,7 @@ impl CaBundle {
     ) -> Option<Self> {
         let intermediates = chain.get(1..).filter(|issuers| self.has_root_of(chain, now) && !self.names_any(issuers));
         let issuers: Vec<_> = intermediates.into_iter().flatten().chain(self.cas()).collect();
+
         let mut crls = self.0.crls.clone();
         for (list, parsed) in crls.iter_mut().zip(&self.0.parsed_crls) {
             let mut old_lists = old.0.crls.iter().zip(&old.0.parsed_crls);
@@ -32,6 +33,7 @@ impl CaBundle {
                 list.clone_from(kept);
             }
         }
+
         (crls != self.0.crls).then(|| self.with_parts(self.0.cas.clone(), crls))
     }
 
