@@ -13,7 +13,7 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
     };
     let mut others = state.sidecars_at(&sidecar.endpoint);
     others.retain(|other| **other != id);
-    if !state.level2.uses_level3 {
+    if !state.coordination.uses_level3 {
         // The state cannot yet mark them as displaced. A lost one matters only while it has tables.
         others.retain(|other_id| {
             let other = &state.sidecars[*other_id];
@@ -26,7 +26,7 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
     {
         commands.push(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: false });
     }
-    if state.level2.draining.contains_key(id) {
+    if state.coordination.draining.contains_key(id) {
         commands.push(RouterCommand::DrainSidecar { sidecar_id: id.into(), undo: true });
     }
     commands

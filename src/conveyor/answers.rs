@@ -86,7 +86,7 @@ impl Answers {
         let mut changes = self.changes(state, sidecar);
         if is_proved {
             self.unproved.clear();
-        } else if !is_same_connection && !is_next && state.level2.in_use {
+        } else if !is_same_connection && !is_next && state.coordination.uses_level2 {
             // Other nodes have told the sidecar since, and the state knows which changes are recent.
             self.unproved.clear();
             changes.clear();
@@ -100,7 +100,7 @@ impl Answers {
         if !is_proved {
             named.extend(changed_within(state, &sidecar.sidecar_id, REPEATED).cloned());
         }
-        if !state.level2.uses_level3 {
+        if !state.coordination.uses_level3 {
             self.earlier.extend(named.iter().cloned());
         }
 
@@ -128,7 +128,7 @@ impl Answers {
                 self.tables.remove(id);
             }
         }
-        if !state.level2.uses_level3 {
+        if !state.coordination.uses_level3 {
             self.earlier.extend(self.tables.keys().cloned());
         }
         let revoked = before.keys().filter(|id| !self.tables.contains_key(*id));
@@ -170,7 +170,7 @@ impl Answers {
             return self.tables.range::<_, Id>(rest).next().map(|(id, _)| id.clone());
         }
         let is_other = |id: &&Id| !self.tables.contains_key(*id);
-        let delivery = state.level2.deliveries.get(&sidecar.sidecar_id).into_iter();
+        let delivery = state.coordination.deliveries.get(&sidecar.sidecar_id).into_iter();
         let revoked = delivery.flat_map(|delivery| delivery.pipelines.range::<_, Id>(rest));
         let listed = state.pipelines.range::<_, Id>(rest);
         let firsts = [
@@ -198,7 +198,7 @@ impl Answers {
 
 /// The pipelines whose table for a sidecar has changed within this many of its heartbeats.
 fn changed_within<'a>(state: &'a RouterState, sidecar: &Id, heartbeats: u8) -> impl Iterator<Item = &'a Id> + use<'a> {
-    let delivery = state.level2.deliveries.get(sidecar).into_iter();
+    let delivery = state.coordination.deliveries.get(sidecar).into_iter();
     let counts = delivery.flat_map(|delivery| &delivery.pipelines);
     counts.filter_map(move |(id, count)| (*count <= heartbeats).then_some(id))
 }

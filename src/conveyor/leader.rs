@@ -170,14 +170,14 @@ pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<
         let tables = match &command {
             RouterCommand::PlacePipeline { placement, .. } => {
                 let members = placement.sources.iter().map(|source| {
-                    let present = state.level2.pools.get(&source.pool_id).map_or(0, OrderedMap::len);
+                    let present = state.coordination.pools.get(&source.pool_id).map_or(0, OrderedMap::len);
                     present + joining.get(source.pool_id.as_str()).unwrap_or(&0)
                 });
                 placement.runners.len() + members.sum::<usize>()
             }
             RouterCommand::UpdatePool { pool_id, joined, left } => {
                 *joining.entry(pool_id.clone()).or_default() += joined.len();
-                (joined.len() + left.len()) * state.level2.indexes.pool_users.of(pool_id).count()
+                (joined.len() + left.len()) * state.coordination.indexes.pool_users.of(pool_id).count()
             }
             _ => 0,
         };

@@ -18,7 +18,7 @@ pub(super) fn is_ours(state: &RouterState, group: &GroupState) -> bool {
 
 /// The partitions that a member is to read: its own, without those that are being taken from it.
 pub(super) fn held(state: &RouterState, group: &GroupState, service: &str) -> Vec<u32> {
-    let revoked = state.level2.revocations.get(&group.group_id);
+    let revoked = state.coordination.revocations.get(&group.group_id);
     let own = group.members.get(service).into_iter().flat_map(|own| own.iter().copied());
     own.filter(|partition| revoked.is_none_or(|revoked| !revoked.contains_key(partition))).collect()
 }

@@ -99,7 +99,7 @@ impl Told {
 
 impl ToldGroup {
     fn new(state: &RouterState, group: &GroupState, service: &str) -> Self {
-        let all = state.level2.revocations.get(&group.group_id);
+        let all = state.coordination.revocations.get(&group.group_id);
         let own = group.members.get(service).into_iter().flat_map(|own| own.iter());
         let revoked = own.filter_map(|partition| Some((*partition, *all?.get(partition)?)));
         Self {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::state::{Clock, GroupKey, Level2, Placed, PoolMember};
+use super::state::{Clock, Coordination, GroupKey, Placed, PoolMember};
 use super::{
     Assignment, EventTime, GroupState, Lease, Offset, PipelineState, Rejection, RouterState, ServiceCheckpoint,
     ServiceState, SidecarState, Watermark,
@@ -68,14 +68,14 @@ impl RouterState {
         for checkpoint in self.checkpoints.service_checkpoints.values() {
             add(hasher.checkpoint(checkpoint));
         }
-        self.level2.hash_records(hasher, add);
+        self.coordination.hash_records(hasher, add);
         sum
     }
 }
 
-impl Level2 {
+impl Coordination {
     fn hash_records(&self, hasher: &mut RecordHasher, mut add: impl FnMut(u128)) {
-        if self.in_use {
+        if self.uses_level2 {
             add(hasher.level2());
         }
         if self.uses_level3 {

@@ -10,7 +10,7 @@
 //! level 2 on, a ninth section of `Level2Record`s follows.
 //! Integers are little-endian. No byte is used before its checksum is verified.
 
-mod level2;
+mod coordination;
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -44,8 +44,8 @@ impl Frozen for FrozenState {
         for (number, (_, count, records)) in (1_u8..).zip(state.stored_sections()) {
             chunks.section(number, count, records)?;
         }
-        if state.level2.in_use {
-            let records = level2::records(&state.level2);
+        if state.coordination.uses_level2 {
+            let records = coordination::records(&state.coordination);
             chunks.section(LEVEL2_SECTION, records.len(), records)?;
         }
         chunks.finish()
@@ -55,7 +55,7 @@ impl Frozen for FrozenState {
 fn header(state: &RouterState) -> proto::SnapshotHeader {
     let clock = &state.clock;
     proto::SnapshotHeader {
-        feature_level: state.level2.level_in_use(),
+        feature_level: state.coordination.level_in_use(),
         index: clock.index,
         term: clock.term,
         time_us: clock.time_us,
@@ -256,10 +256,10 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
             return Err(invalid("a record is in the wrong section"));
         }
     }
-    if state.level2.in_use {
-        let records = Arc::make_mut(&mut state.level2);
+    if state.coordination.uses_level2 {
+        let records = Arc::make_mut(&mut state.coordination);
         for _ in 0..chunks.section(LEVEL2_SECTION)? {
-            level2::add(records, chunks.message()?).map_err(invalid)?;
+            coordination::add(records, chunks.message()?).map_err(invalid)?;
         }
     }
     chunks.finish()?;
@@ -278,8 +278,8 @@ fn read_header(state: &mut RouterState, header: proto::SnapshotHeader) -> Result
         let bytes = bytes.map_err(|_| invalid("its header has a digest of another length"))?;
         Ok(u128::from_le_bytes(bytes))
     };
-    let records = Arc::make_mut(&mut state.level2);
-    records.in_use = header.feature_level >= 2;
+    let records = Arc::make_mut(&mut state.coordination);
+    records.uses_level2 = header.feature_level >= 2;
     records.uses_level3 = header.feature_level >= 3;
     state.clock = Clock {
         index: header.index,

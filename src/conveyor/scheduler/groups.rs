@@ -95,12 +95,12 @@ impl Groups {
 
     /// Finds what is due without a change of a group: renewals of leases are not watched.
     pub(super) fn tick(&mut self, state: &RouterState, tick: u64) {
-        let revoking = state.level2.revocations.keys();
+        let revoking = state.coordination.revocations.keys();
         let revoking = revoking.filter_map(|id| state.groups.get(id));
         let released = revoking.filter(|group| has_released(state, group));
         self.dirty.extend(released.map(|group| group.group_id.clone()));
         // At feature level 2 a partition can be revoked only for another member, so a surplus stays.
-        if state.level2.uses_level3 {
+        if state.coordination.uses_level3 {
             for (id, ticks) in &mut self.surplus {
                 *ticks += 1;
                 self.dirty.insert(id.clone());
@@ -153,7 +153,7 @@ impl Groups {
         let highest = *highest;
         let known = state.group_offsets(id, None).map(|(_, partition, _)| partition);
         let mut partitions: BTreeSet<u32> = (0..parallelism).chain(known).collect();
-        let revoked = state.level2.revocations.get(id).filter(|_| state.level2.uses_level3);
+        let revoked = state.coordination.revocations.get(id).filter(|_| state.coordination.uses_level3);
         let mut surplus: Vec<u32> = group.owners.keys().copied().collect();
         surplus.retain(|partition| {
             !partitions.contains(partition) && revoked.is_none_or(|all| !all.contains_key(partition))
@@ -172,18 +172,18 @@ impl Groups {
 }
 
 fn has_released(state: &RouterState, group: &GroupState) -> bool {
-    let revoked = state.level2.revocations.get(&group.group_id);
+    let revoked = state.coordination.revocations.get(&group.group_id);
     revoked.is_some_and(|all| all.keys().any(|partition| state.is_released(group, *partition)))
 }
 
 /// The command that spreads these partitions over the members of a group.
 pub(crate) fn spread_command(state: &RouterState, group: &GroupState, partitions: &BTreeSet<u32>) -> RouterCommand {
-    let revoked = state.level2.revocations.get(&group.group_id);
+    let revoked = state.coordination.revocations.get(&group.group_id);
     let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
     let group_id = (&group.group_id).into();
     let generation = group.generation + 1;
     let assignments = spread(group, partitions, is_revoked);
-    if state.level2.uses_level3 {
+    if state.coordination.uses_level3 {
         RouterCommand::MovePartitions { group_id, assignments, generation }
     } else {
         RouterCommand::SpreadPartitions { group_id, assignments, generation }

@@ -49,7 +49,7 @@ fn sidecars_of<'a>(state: &'a RouterState, pipeline: &'a str, stage: &Id) -> (Ve
         return (state.sidecars_of(pipeline).filter(runs).collect(), true);
     };
     let pools = placement.sources.iter().filter(|source| source.stages.contains(stage));
-    let members = pools.filter_map(|source| state.level2.pools.get(&source.pool_id)).flat_map(OrderedMap::keys);
+    let members = pools.filter_map(|source| state.coordination.pools.get(&source.pool_id)).flat_map(OrderedMap::keys);
     let runners = placement.runners.iter().filter(|runner| runner.stages.contains(stage));
     // An id without a namespace may have passed to a pod of another namespace.
     let is_same = |runner: &Runner| {

@@ -22,7 +22,7 @@ pub(super) struct Known<'a> {
 
 impl<'a> Known<'a> {
     pub(super) fn new(state: &'a RouterState, pipeline: &'a Id) -> Self {
-        let (placement, revision) = match state.level2.placements.get(pipeline) {
+        let (placement, revision) = match state.coordination.placements.get(pipeline) {
             Some(placed) => (Cow::Borrowed(&placed.placement), placed.revision),
             None => (Cow::Owned(adopted(state, pipeline)), 0),
         };
@@ -51,7 +51,7 @@ impl<'a> Known<'a> {
                 && !self.conflicts(&runner.sidecar_id, entry, stages)
         });
         let rank = |runner: &Runner| {
-            let heartbeats = self.state.level2.heartbeats_since(&runner.sidecar_id, self.pipeline);
+            let heartbeats = self.state.coordination.heartbeats_since(&runner.sidecar_id, self.pipeline);
             (heartbeats == Some(0), !runner.state.is_routed())
         };
         let best = silent.clone().map(rank).min();
@@ -63,7 +63,7 @@ impl<'a> Known<'a> {
     pub(super) fn has_silent_entry(&self, fleet: &Fleet, stages: &[&Id]) -> bool {
         let sources = self.placement.sources.iter();
         let sources = sources.filter(|source| stages.iter().all(|stage| source.stages.contains(stage)));
-        let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
+        let pools = sources.filter_map(|source| self.state.coordination.pools.get(&source.pool_id));
         pools.flat_map(OrderedMap::keys).any(|id| fleet.silent(id).is_some())
     }
 
@@ -77,7 +77,7 @@ impl<'a> Known<'a> {
     /// The number of members of the largest pool, silent ones included.
     pub(super) fn entries(&self) -> usize {
         let sources = self.placement.sources.iter();
-        let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
+        let pools = sources.filter_map(|source| self.state.coordination.pools.get(&source.pool_id));
         pools.map(OrderedMap::len).max().unwrap_or(0)
     }
 
@@ -129,7 +129,7 @@ fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
 pub(super) fn takes_records(state: &RouterState, placement: &Placement) -> bool {
     let routed = || placement.runners.iter().filter(|runner| runner.state.is_routed());
     let sources = || placement.sources.iter();
-    let has_members = sources().any(|source| state.level2.pools.contains_key(&source.pool_id));
+    let has_members = sources().any(|source| state.coordination.pools.contains_key(&source.pool_id));
     let is_run = |stage: &Id| {
         let mut parts = sources().map(|source| &source.stages).chain(routed().map(|runner| &runner.stages));
         parts.any(|stages| stages.contains(stage))

@@ -133,7 +133,7 @@ impl Scheduler {
         for id in state.sidecars.keys() {
             scheduler.note_sidecar(state, id, true);
         }
-        for (id, placed) in &state.level2.placements {
+        for (id, placed) in &state.coordination.placements {
             let runners = placed.placement.runners.iter();
             let runners = runners.filter(|runner| runner.state <= RunnerState::Active);
             scheduler.set_sidecars(id, runners.map(|runner| runner.sidecar_id.clone()).collect());
@@ -233,7 +233,7 @@ impl Scheduler {
             if let RouterCommand::UpdatePool { pool_id, left, .. } = command
                 && !left.is_empty()
             {
-                self.settling.extend(state.level2.indexes.pool_users.of(pool_id).cloned());
+                self.settling.extend(state.coordination.indexes.pool_users.of(pool_id).cloned());
             }
         }
         plan.commands.splice(..0, used);
@@ -261,7 +261,7 @@ impl Scheduler {
         self.note_silence(state, id);
         let standing = match heard {
             Heard::Lost => None,
-            _ if state.level2.draining.contains_key(id) => Some(Standing::Draining),
+            _ if state.coordination.draining.contains_key(id) => Some(Standing::Draining),
             Heard::Overdue => Some(Standing::Overdue),
             Heard::Lately => Some(Standing::Fresh),
         };
@@ -289,7 +289,7 @@ impl Scheduler {
             self.pools.note_sidecar(id, &offer);
             self.uneven.insert(offer);
         }
-        self.dirty.extend(state.level2.indexes.runs.of(id).cloned());
+        self.dirty.extend(state.coordination.indexes.runs.of(id).cloned());
     }
 
     /// A lost sidecar is under no key, so the pipelines that rest on it are found by its placements and pools.
@@ -297,7 +297,7 @@ impl Scheduler {
         let sidecar = state.sidecars.get(id);
         let new = sidecar.and_then(|sidecar| Silent::of(state, sidecar, self.heartbeats.lost_us));
         let old = self.fleet.silent(id);
-        let indexes = &state.level2.indexes;
+        let indexes = &state.coordination.indexes;
         if old.is_none() && new.is_none() {
             return;
         }
@@ -398,7 +398,7 @@ impl Scheduler {
         while moves > 0
             && let Some(from) = self.fleet.overloaded(&offer, stuck.as_ref())
         {
-            let has_moved = state.level2.indexes.runs.of(&from.id).any(|id| {
+            let has_moved = state.coordination.indexes.runs.of(&from.id).any(|id| {
                 if plan.placed.contains(id) {
                     self.uneven.insert(offer.clone());
                     return false;

@@ -79,7 +79,7 @@ impl Pool {
             }
             wanted.push((id, endpoints));
         }
-        let members = state.level2.pools.get(pool);
+        let members = state.coordination.pools.get(pool);
         let staying = wanted.extract_if(.., |(id, endpoints)| {
             endpoints.is_none() && members.is_some_and(|members| members.contains_key(&*id)) && self.keeps(fleet, id)
         });
@@ -90,7 +90,7 @@ impl Pool {
 
 impl Pools {
     pub(super) fn new(state: &RouterState) -> Self {
-        Self { touched: state.level2.pools.keys().cloned().collect(), ..Self::default() }
+        Self { touched: state.coordination.pools.keys().cloned().collect(), ..Self::default() }
     }
 
     pub(super) fn note_sidecar(&mut self, id: &Id, offer: &Offer) {
@@ -138,7 +138,7 @@ impl Pools {
         let mut unused = Vec::new();
         let changed = std::mem::take(&mut self.changed);
         for id in std::mem::take(&mut self.touched) {
-            let members = state.level2.pools.get(&id).into_iter().flat_map(OrderedMap::keys);
+            let members = state.coordination.pools.get(&id).into_iter().flat_map(OrderedMap::keys);
             let Some(pool) = self.pools.get_mut(&id).filter(|pool| !pool.users.is_empty()) else {
                 self.pools.remove(&id);
                 update(state, &id, members.map(|member| (member.clone(), None)), &mut unused);
@@ -166,7 +166,7 @@ fn update(
     sidecars: impl Iterator<Item = (Id, Option<Vec<Id>>)>,
     commands: &mut Vec<RouterCommand>,
 ) {
-    let members = state.level2.pools.get(pool);
+    let members = state.coordination.pools.get(pool);
     let has = |id: &Id| Some(&*members?.get(id)?.local_endpoints);
     let changes: Vec<_> = sidecars.filter(|(id, wanted)| has(id) != wanted.as_deref()).collect();
     for chunk in changes.chunks(CHUNK) {

@@ -10,7 +10,7 @@ use crate::router::{CONFIRMED, Id, Placement, RouterState, Runner, RunnerState};
 
 /// Whether a sidecar has received the last change of its table.
 pub(super) fn has_confirmed(state: &RouterState, sidecar: &str, pipeline: &str) -> bool {
-    let heartbeats = state.level2.heartbeats_since(sidecar, pipeline);
+    let heartbeats = state.coordination.heartbeats_since(sidecar, pipeline);
     heartbeats.is_none_or(|count| count >= CONFIRMED)
 }
 
@@ -31,7 +31,7 @@ impl Retiring {
         self.0.retain(|(runner, _)| runners.contains(runner));
         for runner in runners.iter().filter(|runner| runner.state >= RunnerState::Leaving) {
             if !self.0.iter().any(|(known, _)| known == runner) {
-                let unconfirmed = state.level2.indexes.unconfirmed.of(pipeline);
+                let unconfirmed = state.coordination.indexes.unconfirmed.of(pipeline);
                 self.0.push((runner.clone(), unconfirmed.cloned().collect()));
             }
         }
@@ -46,7 +46,7 @@ impl Retiring {
             });
             let is_needed = || {
                 runner.state == RunnerState::Leaving
-                    && !state.level2.draining.contains_key(&runner.sidecar_id)
+                    && !state.coordination.draining.contains_key(&runner.sidecar_id)
                     && awaited.iter().any(|id| may_send(fleet, placement, id))
                     && is_replica(fleet, pipeline, placement, runner)
             };

@@ -25,7 +25,7 @@ impl Silent {
     pub(super) fn of(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> Option<Self> {
         let id = &sidecar.sidecar_id;
         let is_silent = Heard::of(state, sidecar, lost_us) != Heard::Lately
-            && !state.level2.draining.contains_key(id)
+            && !state.coordination.draining.contains_key(id)
             && state.displaced_by(sidecar).is_none();
         // A rollout starts the new pod just before it stops the old one. Pods that started together are peers.
         let last_ms = sidecar.lease.last_heartbeat_ms;
@@ -33,7 +33,7 @@ impl Silent {
         let started_ms = sidecar.registered_at_ms.saturating_add(margin_ms);
         is_silent.then(|| Self {
             endpoint: sidecar.endpoint.clone(),
-            pools: state.level2.indexes.pools_of.of(id).cloned().collect(),
+            pools: state.coordination.indexes.pools_of.of(id).cloned().collect(),
             has_source: sidecar.services.iter().any(|service| service.service_type == "source"),
             is_long_lost: is_long_lost(state, sidecar, lost_us),
             succeeded_after_ms: started_ms.clamp(last_ms.saturating_sub(margin_ms), last_ms),
@@ -54,7 +54,7 @@ pub(crate) fn rests_on(state: &RouterState, pipeline: &str, lost_us: Micros) -> 
     for stage in placement.stages.iter().map(|stage| &stage.stage_id) {
         let sidecars = || {
             let pools = placement.sources.iter().filter(|source| source.stages.contains(stage));
-            let pools = pools.filter_map(|source| state.level2.pools.get(&source.pool_id));
+            let pools = pools.filter_map(|source| state.coordination.pools.get(&source.pool_id));
             let runners = placement.runners.iter();
             let runners = runners.filter(|runner| runner.state.is_routed() && runner.stages.contains(stage));
             pools.flat_map(OrderedMap::keys).chain(runners.map(|runner| &runner.sidecar_id))

@@ -146,7 +146,7 @@ impl Calls {
             return Ok(true);
         }
         let level = self.node.committed_level();
-        if level > known && level > self.node.state().await.level2.level_in_use() {
+        if level > known && level > self.node.state().await.coordination.level_in_use() {
             let command = match level {
                 2 => RouterCommand::UseLevel2 {},
                 _ => RouterCommand::UseLevel3 {},

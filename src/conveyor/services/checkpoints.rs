@@ -78,7 +78,7 @@ fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<
         let ids = state.checkpoints.service_checkpoints.range(prefix.clone()..);
         let ids = ids.map(|(id, _)| id.as_str()).take_while(|id| id.starts_with(&*prefix));
         found.extend(ids.filter(|id| {
-            let is_named = state.services.contains_key(*id) || state.level2.checkpoint_names.contains_key(*id);
+            let is_named = state.services.contains_key(*id) || state.coordination.checkpoint_names.contains_key(*id);
             !is_named && belongs_to(&id[scope.len()..], name)
         }));
     }

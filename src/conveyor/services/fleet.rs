@@ -203,7 +203,7 @@ fn waits_at_level1(state: &RouterState, pipeline: &PipelineState, stages: &[Stag
 
 fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> SidecarDescription {
     let id = &sidecar.sidecar_id;
-    let told = state.level2.deliveries.get(id).into_iter().flat_map(|delivery| &delivery.pipelines);
+    let told = state.coordination.deliveries.get(id).into_iter().flat_map(|delivery| &delivery.pipelines);
     let unconfirmed = told.filter(|(_, heartbeats)| **heartbeats < CONFIRMED);
     SidecarDescription {
         sidecar: Some(SidecarRecord {
@@ -215,7 +215,7 @@ fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros
         silent_ms: state.active_us().saturating_sub(sidecar.lease.renewed_us) / 1000,
         lost: Heard::of(state, sidecar, lost_us) == Heard::Lost,
         displaced_by: state.displaced_by(sidecar).map(Into::into).unwrap_or_default(),
-        draining: state.level2.draining.contains_key(id),
+        draining: state.coordination.draining.contains_key(id),
         pipelines: sidecar.assignments.keys().map(Into::into).collect(),
         unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),
     }

@@ -59,7 +59,7 @@ pub(super) async fn wake_owners(node: RaftNode, listeners: Arc<Listeners>) {
             let Some(StateKey::Group(group)) = StateKey::parse(key) else {
                 continue;
             };
-            let revoked = state.level2.revocations.get(&*group).into_iter();
+            let revoked = state.coordination.revocations.get(&*group).into_iter();
             let revoked = revoked.flat_map(|all| all.keys());
             let owners = revoked.filter_map(|partition| state.partition_owner(&group, *partition));
             let streams = owners.filter_map(|owner| listeners.get(&**owner)).flatten();

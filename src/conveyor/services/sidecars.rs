@@ -178,7 +178,7 @@ impl Sidecars {
     ) -> Result<Arc<RouterState>, Status> {
         // Below level 3 that revision does not show a move to an address at which tables are withheld.
         let is_current = |state: &Arc<RouterState>| {
-            let known = state.sidecars.get(sidecar).filter(|_| state.level2.uses_level3 || revision == 0);
+            let known = state.sidecars.get(sidecar).filter(|_| state.coordination.uses_level3 || revision == 0);
             known.is_some_and(|known| known.assignments_revision == revision)
         };
         if let Some(state) = self.shared_state().await.filter(is_current) {
@@ -276,7 +276,7 @@ fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> Option<Pipe
 
 /// The pipelines whose changed or revoked table a sidecar is still told of.
 fn undelivered<'a>(state: &'a RouterState, sidecar: &str) -> impl Iterator<Item = String> + use<'a> {
-    let delivery = state.level2.deliveries.get(sidecar).into_iter();
+    let delivery = state.coordination.deliveries.get(sidecar).into_iter();
     delivery.flat_map(|delivery| delivery.pipelines.keys().map(String::from))
 }
 

@@ -34,14 +34,14 @@ impl Store<'_> {
         }
         if let Some(old) = old.map(address) {
             index.take(&old, id);
-            if self.state.level2.endpoint_holders.contains_key(&old) && index.of(&old).next().is_none() {
+            if self.state.coordination.endpoint_holders.contains_key(&old) && index.of(&old).next().is_none() {
                 self.set_holder(&old, None);
             }
         }
     }
 
     fn set_holder(&mut self, address: &Id, new: Option<&Id>) {
-        let holders = &mut self.level2().endpoint_holders;
+        let holders = &mut self.coordination().endpoint_holders;
         let old = match new {
             Some(new) => holders.insert(address.clone(), new.clone()),
             None => holders.remove(address),

@@ -13,7 +13,7 @@ const KEPT: usize = 1024;
 impl Store<'_> {
     /// Sets the number of heartbeats since a table changed; `None` ends its delivery.
     pub(super) fn set_delivery(&mut self, sidecar: &Id, pipeline: &Id, heartbeats: Option<u8>) {
-        let old = self.state.level2.heartbeats_since(sidecar, pipeline);
+        let old = self.state.coordination.heartbeats_since(sidecar, pipeline);
         if old == heartbeats {
             return;
         }
@@ -30,7 +30,7 @@ impl Store<'_> {
         self.put_delivery(sidecar, delivery);
 
         let is_open = |count: Option<u8>| count.is_some_and(|count| count < CONFIRMED);
-        let unconfirmed = &mut self.level2().indexes.unconfirmed;
+        let unconfirmed = &mut self.coordination().indexes.unconfirmed;
         match (is_open(old), is_open(heartbeats)) {
             (false, true) => unconfirmed.add(pipeline, sidecar),
             (true, false) => unconfirmed.take(pipeline, sidecar),
@@ -40,7 +40,7 @@ impl Store<'_> {
 
     /// Counts a heartbeat for each change that the sidecar is told of.
     pub(super) fn count_heartbeat(&mut self, sidecar: &str) {
-        let Some((sidecar, delivery)) = self.state.level2.deliveries.get_key_value(sidecar) else {
+        let Some((sidecar, delivery)) = self.state.coordination.deliveries.get_key_value(sidecar) else {
             return;
         };
         let kept = delivery.pipelines.values().filter(|count| **count > REPEATED).count();
@@ -74,19 +74,20 @@ impl Store<'_> {
     /// names a deleted pipeline.
     fn keeps_revocation(&self, sidecar: &str, pipeline: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
-        self.state.level2.uses_level3 && sidecar.is_some_and(|sidecar| !sidecar.assignments.contains_key(pipeline))
+        self.state.coordination.uses_level3
+            && sidecar.is_some_and(|sidecar| !sidecar.assignments.contains_key(pipeline))
     }
 
     /// Forgets the deliveries to a sidecar that was removed.
     pub(super) fn end_deliveries(&mut self, sidecar: &Id) {
-        let delivery = self.state.level2.deliveries.get(sidecar).cloned();
+        let delivery = self.state.coordination.deliveries.get(sidecar).cloned();
         for pipeline in delivery.iter().flat_map(|delivery| delivery.pipelines.keys()) {
             self.set_delivery(sidecar, pipeline, None);
         }
     }
 
     fn take_delivery(&mut self, sidecar: &str) -> Option<Delivery> {
-        let delivery = self.level2().deliveries.remove(sidecar)?;
+        let delivery = self.coordination().deliveries.remove(sidecar)?;
         let gone = self.hasher.delivery_term(sidecar, delivery.term);
         self.exchange(gone, 0);
         Some(delivery)
@@ -96,7 +97,7 @@ impl Store<'_> {
         if !delivery.pipelines.is_empty() {
             let new = self.hasher.delivery_term(sidecar, delivery.term);
             self.exchange(0, new);
-            self.level2().deliveries.insert(sidecar.clone(), delivery);
+            self.coordination().deliveries.insert(sidecar.clone(), delivery);
         }
     }
 }

@@ -89,7 +89,7 @@ impl Store<'_> {
         } else {
             within("groups", self.state.groups.len() + 1, limits::MAX_GROUPS)?;
         }
-        let retired = self.state.level2.retired.get(&bucket(group_id));
+        let retired = self.state.coordination.retired.get(&bucket(group_id));
         let empty = || GroupState {
             group_id: group_id.into(),
             stage_id: stage.into(),

@@ -113,13 +113,13 @@ impl Store<'_> {
 
     /// Starts the bookkeeping of a feature level and of those below it.
     fn use_level(&mut self, level: u32) {
-        if level >= 2 && !self.state.level2.in_use {
-            self.level2().in_use = true;
+        if level >= 2 && !self.state.coordination.uses_level2 {
+            self.coordination().uses_level2 = true;
             let hash = self.hasher.level2();
             self.exchange(0, hash);
         }
-        if level >= 3 && !self.state.level2.uses_level3 {
-            self.level2().uses_level3 = true;
+        if level >= 3 && !self.state.coordination.uses_level3 {
+            self.coordination().uses_level3 = true;
             let hash = self.hasher.level3();
             self.exchange(0, hash);
         }

@@ -16,7 +16,7 @@ impl Store<'_> {
                 self.place_pipeline(&pipeline_id.into(), *placement, revision)
             }
             RouterCommand::UpdatePool { pool_id, joined, left } => {
-                let pools = &self.state.level2.pools;
+                let pools = &self.state.coordination.pools;
                 if !pools.contains_key(pool_id.as_str()) {
                     within("pools", pools.len() + 1, limits::MAX_SERVICES)?;
                 }
@@ -43,7 +43,7 @@ impl Store<'_> {
     }
 
     fn place_pipeline(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
-        let placements = &self.state.level2.placements;
+        let placements = &self.state.coordination.placements;
         let old = placements.get(pipeline);
         let current = old.map_or(0, |old| old.revision);
         if current != revision {
@@ -69,12 +69,12 @@ impl Store<'_> {
     fn put_placement(&mut self, pipeline: &Id, placement: Placement) {
         self.take_placement(pipeline);
         let mut holders: BTreeSet<Id> = self.state.sidecars_of(pipeline).cloned().collect();
-        holders.extend(self.state.level2.holders(&placement).cloned());
+        holders.extend(self.state.coordination.holders(&placement).cloned());
         let placed = Arc::new(Placed { placement, revision: self.state.clock.index });
         if placed.placement != Placement::default() {
             let new = self.hasher.placement(pipeline, &placed);
             self.exchange(0, new);
-            let records = self.level2();
+            let records = self.coordination();
             records.indexes.placement(pipeline, &placed.placement, Pairs::add);
             records.placements.insert(pipeline.clone(), Arc::clone(&placed));
         }
@@ -88,7 +88,7 @@ impl Store<'_> {
         };
         let gone = self.hasher.placement(&pipeline, &placed);
         self.exchange(gone, 0);
-        let records = self.level2();
+        let records = self.coordination();
         records.placements.remove(&pipeline);
         records.indexes.placement(&pipeline, &placed.placement, Pairs::take);
     }
@@ -106,14 +106,14 @@ impl Store<'_> {
     }
 
     fn placed(&self, pipeline: &str) -> Option<(Id, Arc<Placed>)> {
-        let (id, placed) = self.state.level2.placements.get_key_value(pipeline)?;
+        let (id, placed) = self.state.coordination.placements.get_key_value(pipeline)?;
         Some((id.clone(), Arc::clone(placed)))
     }
 
     fn derive_tables(&mut self, pipeline: &Id, placed: &Placed, sidecars: &BTreeSet<Id>) {
         let mut tables = Tables::new(pipeline, placed);
         for sidecar in sidecars {
-            let table = tables.of(&self.state.level2, sidecar);
+            let table = tables.of(&self.state.coordination, sidecar);
             self.set_assignment(sidecar, pipeline, table);
         }
     }
@@ -126,7 +126,7 @@ impl Store<'_> {
                 continue;
             };
             let sidecar = sidecar.clone();
-            let members = self.state.level2.pools.get(pool);
+            let members = self.state.coordination.pools.get(pool);
             let old = members.and_then(|members| members.get(&sidecar));
             let next = members.map_or(0, |members| members.len() as u32);
             let new =
@@ -136,7 +136,7 @@ impl Store<'_> {
                 changed.insert(sidecar);
             }
         }
-        let users = self.state.level2.indexes.pool_users.of(pool);
+        let users = self.state.coordination.indexes.pool_users.of(pool);
         let users: Vec<_> = users.filter_map(|pipeline| self.placed(pipeline)).collect();
         for (pipeline, placed) in users {
             self.derive_tables(&pipeline, &placed, &changed);
@@ -146,7 +146,7 @@ impl Store<'_> {
 
     /// Removes members, and moves the last ones into their slots. Returns both.
     fn leave_pool<'a>(&mut self, pool: &Id, left: impl IntoIterator<Item = &'a str>) -> BTreeSet<Id> {
-        let before = self.state.level2.pools.get(pool).cloned();
+        let before = self.state.coordination.pools.get(pool).cloned();
         let before = before.unwrap_or_default();
         let left = left.into_iter().filter_map(|id| before.get_key_value(id));
         let left: BTreeMap<&Id, &PoolMember> = left.collect();
@@ -168,7 +168,7 @@ impl Store<'_> {
     }
 
     fn set_member(&mut self, pool: &Id, sidecar: &Id, new: Option<PoolMember>) {
-        let records = self.level2();
+        let records = self.coordination();
         let mut members = records.pools.remove(pool).unwrap_or_default();
         let old = match new.clone() {
             Some(new) => members.insert(sidecar.clone(), new),
@@ -190,7 +190,7 @@ impl Store<'_> {
 
     /// Takes a sidecar out of all placements and pools: it is gone, or what they say of its services is outdated.
     pub(super) fn withdraw(&mut self, sidecar: &str) {
-        let indexes = &self.state.level2.indexes;
+        let indexes = &self.state.coordination.indexes;
         let pipelines: Vec<Id> = indexes.runs.of(sidecar).cloned().collect();
         let pools: Vec<Id> = indexes.pools_of.of(sidecar).cloned().collect();
         let why = self.changes.set_cause(Cause::Cascade);
@@ -210,15 +210,15 @@ impl Store<'_> {
 
     /// Returns whether that is a change.
     pub(super) fn set_draining(&mut self, sidecar: &Id, is_draining: bool) -> bool {
-        if self.state.level2.draining.contains_key(sidecar) == is_draining {
+        if self.state.coordination.draining.contains_key(sidecar) == is_draining {
             return false;
         }
         let hash = self.hasher.draining(sidecar);
         if is_draining {
-            self.level2().draining.insert(sidecar.clone(), ());
+            self.coordination().draining.insert(sidecar.clone(), ());
             self.exchange(0, hash);
         } else {
-            self.level2().draining.remove(sidecar);
+            self.coordination().draining.remove(sidecar);
             self.exchange(hash, 0);
         }
         true

@@ -81,9 +81,9 @@ impl Store<'_> {
         self.changes.delete(StateKey::Group((&**id).into()));
 
         let bucket = bucket(id);
-        let old = self.state.level2.retired.get(&bucket).copied();
+        let old = self.state.coordination.retired.get(&bucket).copied();
         let generation = group.generation.max(old.unwrap_or(0));
-        self.level2().retired.insert(bucket, generation);
+        self.coordination().retired.insert(bucket, generation);
         let gone = old.map_or(0, |old| self.hasher.retired(bucket, old));
         let new = self.hasher.retired(bucket, generation);
         self.exchange(gone, new);
@@ -186,7 +186,7 @@ impl Store<'_> {
 
     /// Remembers or forgets the namespace of a removed service, which keeps its checkpoint from other namespaces.
     pub(super) fn set_checkpoint_namespace(&mut self, service: &Id, namespace: Option<Id>) {
-        let namespaces = &mut self.level2().checkpoint_namespaces;
+        let namespaces = &mut self.coordination().checkpoint_namespaces;
         let old = match namespace.clone() {
             Some(namespace) => namespaces.insert(service.clone(), namespace),
             None => namespaces.remove(service),
@@ -199,13 +199,13 @@ impl Store<'_> {
 
     /// Remembers or forgets the name of a removed service, by which its pipeline finds its checkpoint.
     pub(super) fn set_checkpoint_name(&mut self, service: &Id, name: Option<&Id>) {
-        if let Some(old) = self.level2().checkpoint_names.remove(service) {
-            self.level2().indexes.checkpoints_by_name.take(&old, service);
+        if let Some(old) = self.coordination().checkpoint_names.remove(service) {
+            self.coordination().indexes.checkpoints_by_name.take(&old, service);
             let gone = self.hasher.checkpoint_name(service, &old);
             self.exchange(gone, 0);
         }
         if let Some(name) = name {
-            let records = self.level2();
+            let records = self.coordination();
             records.checkpoint_names.insert(service.clone(), name.clone());
             records.indexes.checkpoints_by_name.add(name, service);
             let new = self.hasher.checkpoint_name(service, name);

@@ -22,7 +22,7 @@ impl RouterState {
     /// Whether a revoked partition is free to move, by the rule of the feature level in use.
     #[cfg(feature = "conveyor")]
     pub(crate) fn is_released(&self, group: &GroupState, partition: u32) -> bool {
-        if self.level2.uses_level3 {
+        if self.coordination.uses_level3 {
             self.is_released_by(Release::OnceTold, group, partition)
         } else {
             self.is_released_by(Release::AnyRenewal, group, partition)
@@ -30,7 +30,7 @@ impl RouterState {
     }
 
     fn is_released_by(&self, rule: Release, group: &GroupState, partition: u32) -> bool {
-        let revoked = self.level2.revocations.get(&group.group_id);
+        let revoked = self.coordination.revocations.get(&group.group_id);
         let since_us = revoked.and_then(|all| all.get(&partition));
         if rule == Release::OnceTold {
             return since_us == Some(&RELEASED);
@@ -52,7 +52,7 @@ impl Store<'_> {
         let Some(group) = self.state.groups.get(group_id).cloned() else {
             return Err(not_found("group", group_id));
         };
-        let earlier = self.state.level2.revocations.get(group_id);
+        let earlier = self.state.coordination.revocations.get(group_id);
         let is_held = |partition| !self.state.is_released_by(rule, &group, partition);
         // The partitions that stay with an owner that is to lose them.
         let mut staying = Vec::new();
@@ -87,7 +87,7 @@ impl Store<'_> {
     /// Frees the partitions of a member that it was `told` to give up. A partition that it has got back and lost again
     /// since then has another time of revocation.
     pub(super) fn release(&mut self, group: &str, member: &str, told: &BTreeMap<u32, Micros>) {
-        let Some((group, before)) = self.state.level2.revocations.get_key_value(group) else {
+        let Some((group, before)) = self.state.coordination.revocations.get_key_value(group) else {
             return;
         };
         let mut revoked = BTreeMap::clone(before);
@@ -102,7 +102,7 @@ impl Store<'_> {
 
     /// Forgets the revocations of the partitions whose owner has changed.
     pub(super) fn end_revocations(&mut self, old: &GroupState, new: &GroupState) {
-        if let Some(revoked) = self.state.level2.revocations.get(&new.group_id) {
+        if let Some(revoked) = self.state.coordination.revocations.get(&new.group_id) {
             let mut revoked = BTreeMap::clone(revoked);
             revoked.retain(|partition, _| old.owners.get(partition) == new.owners.get(partition));
             self.set_revocations(&new.group_id, revoked);
@@ -110,14 +110,14 @@ impl Store<'_> {
     }
 
     fn set_revocations(&mut self, group: &Id, revoked: BTreeMap<u32, Micros>) {
-        if let Some(old) = self.level2().revocations.remove(group) {
+        if let Some(old) = self.coordination().revocations.remove(group) {
             let gone = self.hasher.revocations(group, &old);
             self.exchange(gone, 0);
         }
         if !revoked.is_empty() {
             let new = self.hasher.revocations(group, &revoked);
             self.exchange(0, new);
-            self.level2().revocations.insert(group.clone(), Arc::new(revoked));
+            self.coordination().revocations.insert(group.clone(), Arc::new(revoked));
         }
     }
 }

@@ -7,7 +7,7 @@ use super::change_feed::ChangeReporter;
 use super::expiry_search::ExpirySearch;
 use super::hash_indexes::{Entry, HashIndexes, PartitionRecord};
 use crate::router::digest::RecordHasher;
-use crate::router::state::{GroupKey, Level2, Pairs, add_location};
+use crate::router::state::{Coordination, GroupKey, Pairs, add_location};
 use crate::router::{
     Assignment, GlobalWatermark, GroupPartition, GroupState, Id, Lease, Offset, OrderedMap, PipelineState, RouterState,
     ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, StateKey, Watermark,
@@ -31,8 +31,8 @@ impl Store<'_> {
         *records = records.wrapping_sub(gone).wrapping_add(new);
     }
 
-    pub(super) fn level2(&mut self) -> &mut Level2 {
-        Arc::make_mut(&mut self.state.level2)
+    pub(super) fn coordination(&mut self) -> &mut Coordination {
+        Arc::make_mut(&mut self.state.coordination)
     }
 
     pub(super) fn put_service(&mut self, service: ServiceState) {
@@ -58,9 +58,9 @@ impl Store<'_> {
         self.exchange(gone, 0);
         self.state.indexes.service(&service, Pairs::take);
         self.changes.delete(StateKey::Service(id.into()));
-        if self.state.level2.in_use && self.state.checkpoints.service_checkpoints.contains_key(id) {
+        if self.state.coordination.uses_level2 && self.state.checkpoints.service_checkpoints.contains_key(id) {
             self.set_checkpoint_name(&service.service_id, Some(&service.service_name));
-            if self.state.level2.uses_level3 {
+            if self.state.coordination.uses_level3 {
                 let namespace = self.state.registered_namespace(&service).map(Id::from);
                 self.set_checkpoint_namespace(&service.service_id, namespace);
             }
@@ -213,7 +213,7 @@ impl Store<'_> {
         if let Some(new) = new {
             self.state.indexes.assignment(id, new, Pairs::add);
         }
-        if self.state.level2.in_use {
+        if self.state.coordination.uses_level2 {
             self.set_delivery(id, pipeline, Some(0));
         }
     }

@@ -34,7 +34,7 @@ impl RouterState {
 
     /// The sidecar that last claimed an endpoint. It may have left since.
     pub(crate) fn holder_of(&self, endpoint: &Id) -> Option<&Id> {
-        self.level2.endpoint_holders.get(&address(endpoint))
+        self.coordination.endpoint_holders.get(&address(endpoint))
     }
 
     /// Whether the holder of an endpoint is still registered there.

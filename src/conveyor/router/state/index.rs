@@ -173,7 +173,7 @@ impl Indexes {
 impl RouterState {
     /// Computes everything that is derived from the records of a snapshot.
     pub(crate) fn derive(&mut self) {
-        self.derive_level2();
+        self.derive_coordination();
         self.service_locations = OrderedMap::new();
         for sidecar in self.sidecars.values() {
             for service in sidecar.services.iter() {

@@ -237,7 +237,7 @@ impl RouterState {
         let mut services = BTreeSet::new();
         for &(name, namespace) in &names {
             let named = self.indexes.services_by_name.of(name);
-            let removed = self.level2.indexes.checkpoints_by_name.of(name);
+            let removed = self.coordination.indexes.checkpoints_by_name.of(name);
             let removed = removed.filter(|id| !self.services.contains_key(*id));
             let found = named.chain(removed).map(Id::as_str).chain(Some(name).filter(is_service));
             let inside = ["", namespace, namespace_of(name)];

@@ -1,9 +1,9 @@
 //! The router's state: its records, and queries.
 
 mod addresses;
+mod coordination;
 mod index;
 mod keys;
-mod level2;
 mod lists;
 mod namespaces;
 mod reads;
@@ -13,12 +13,12 @@ mod tables;
 pub(crate) use addresses::address;
 #[cfg(feature = "conveyor")]
 pub(crate) use addresses::is_same_address;
+pub(crate) use coordination::{
+    CONFIRMED, Coordination, Delivery, Placed, PoolMember, REGISTRATION_LABEL, RELEASED, REPEATED, bucket,
+};
 pub(crate) use index::{Indexes, Pairs, add_location};
 pub(crate) use keys::{GroupKey, SourceKey};
 pub use keys::{GroupPartition, Id, SourcePartition};
-pub(crate) use level2::{
-    CONFIRMED, Delivery, Level2, Placed, PoolMember, REGISTRATION_LABEL, RELEASED, REPEATED, bucket,
-};
 pub(crate) use lists::entries_after;
 pub use lists::{Location, LocationKey, PipelineCheckpoints, PipelineFilter, SidecarFilter};
 #[cfg(feature = "conveyor")]
@@ -63,7 +63,7 @@ pub struct RouterState {
     pub(crate) checkpoint_bytes: u64,
     pub(crate) indexes: Indexes,
     /// Behind one pointer, so that the commands that never touch it do not pay for its clones.
-    pub(crate) level2: Arc<Level2>,
+    pub(crate) coordination: Arc<Coordination>,
 }
 
 /// The progress of stream processing.

@@ -27,7 +27,7 @@ impl RouterState {
     pub(crate) fn service_namespace<'a>(&'a self, id: &'a str) -> &'a str {
         let known = match self.services.get(id) {
             Some(service) => self.registered_namespace(service),
-            None => self.level2.checkpoint_namespaces.get(id).map(|namespace| &**namespace),
+            None => self.coordination.checkpoint_namespaces.get(id).map(|namespace| &**namespace),
         };
         known.unwrap_or(namespace_of(id))
     }

@@ -63,7 +63,7 @@ impl RouterState {
     /// The sections as a snapshot holds them: without the tables that follow from placements.
     pub(in crate::router) fn stored_sections(&self) -> [Section<'_>; 8] {
         let mut sections = self.sections();
-        let is_stored = |pipeline: &str| !self.level2.placements.contains_key(pipeline);
+        let is_stored = |pipeline: &str| !self.coordination.placements.contains_key(pipeline);
         sections[0] = section("sidecars", self.sidecars.iter(), move |(_, sidecar)| full_sidecar(sidecar, is_stored));
         sections
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::level2::Level2Indexes;
-use super::{Assignment, Level2, Placed, RouterState};
+use super::coordination::CoordinationIndexes;
+use super::{Assignment, Coordination, Placed, RouterState};
 use crate::router::{Id, Runner, RunnerState, StageAssignment, StageTarget};
 
 /// Distinct tables that are remembered, so that the replicas of a source share theirs.
@@ -32,7 +32,7 @@ impl<'a> Tables<'a> {
     }
 
     /// The table of a sidecar, if it has one. A table is never empty: the sidecar would drop the records.
-    pub(crate) fn of(&mut self, records: &Level2, sidecar: &str) -> Option<Arc<Assignment>> {
+    pub(crate) fn of(&mut self, records: &Coordination, sidecar: &str) -> Option<Arc<Assignment>> {
         let stages = self.routes(records, sidecar).filter(|routes| !routes.is_empty())?;
         if let Some(same) = self.made.iter().find(|table| table.stages == stages) {
             return Some(Arc::clone(same));
@@ -44,7 +44,7 @@ impl<'a> Tables<'a> {
         Some(table)
     }
 
-    fn routes(&self, records: &Level2, sidecar: &str) -> Option<Vec<StageAssignment>> {
+    fn routes(&self, records: &Coordination, sidecar: &str) -> Option<Vec<StageAssignment>> {
         let placement = &self.placed.placement;
         if let Some(runner) = placement.runner(sidecar) {
             let own = runner.stages.iter().zip(&runner.local_endpoints);
@@ -101,13 +101,13 @@ fn remote(stage: &Id, target: &Runner) -> StageAssignment {
 }
 
 impl RouterState {
-    /// Computes the indexes of this level, and the tables that snapshots leave out.
-    pub(super) fn derive_level2(&mut self) {
-        Arc::make_mut(&mut self.level2).indexes = Level2Indexes::rebuild(&self.level2);
-        for (pipeline, placed) in &self.level2.placements {
+    /// Computes the indexes of the coordination records, and the tables that snapshots leave out.
+    pub(super) fn derive_coordination(&mut self) {
+        Arc::make_mut(&mut self.coordination).indexes = CoordinationIndexes::rebuild(&self.coordination);
+        for (pipeline, placed) in &self.coordination.placements {
             let mut tables = Tables::new(pipeline, placed);
-            for holder in self.level2.holders(&placed.placement) {
-                if let Some(table) = tables.of(&self.level2, holder)
+            for holder in self.coordination.holders(&placed.placement) {
+                if let Some(table) = tables.of(&self.coordination, holder)
                     && let Some(sidecar) = self.sidecars.get_mut(holder)
                 {
                     let assignments = &mut Arc::make_mut(sidecar).assignments;

@@ -154,7 +154,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
             assign(&mut checked, wanted);
             assert_eq!(checked.state().partition_owner("g", 1).map(|it| &**it), owner, "{caller}");
         }
-        assert!(checked.state().level2.revocations.is_empty());
+        assert!(checked.state().coordination.revocations.is_empty());
     }
 }
 
@@ -225,7 +225,7 @@ fn a_change_is_confirmed_by_two_heartbeats_of_one_term_and_repeated_six_times() 
     for term in [1, 2, 2, 3, 3, 3, 3, 3] {
         checked.term = term;
         checked.changes(r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"a"}}"#);
-        counts.extend(checked.state().level2.heartbeats_since("a", "p"));
+        counts.extend(checked.state().coordination.heartbeats_since("a", "p"));
     }
     assert_eq!(counts, [1, 1, 2, 3, 4, 5, 6]);
 }
@@ -255,7 +255,7 @@ fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
         }
         checked.changes(release);
         assert_eq!(spread(&mut checked, r#"{"m2":[1,2]}"#), ["m2", "m2"]);
-        assert!(checked.state().level2.revocations.is_empty());
+        assert!(checked.state().coordination.revocations.is_empty());
     }
 }
 

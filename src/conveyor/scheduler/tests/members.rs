@@ -87,7 +87,7 @@ impl Run {
         let pod = &mut self.pods[nth];
         let told = pod.stream.get_or_insert_default();
         told.set_registration(&pod.id, pod.registration.clone());
-        let is_level3 = self.world.state().level2.uses_level3;
+        let is_level3 = self.world.state().coordination.uses_level3;
         let is_acknowledged = if is_level3 {
             self.world.apply(told.renewal(&pod.id, None))
         } else {
@@ -196,7 +196,7 @@ impl Run {
         let share = read.len() / self.pods.len();
         assert!(self.pods.iter().all(|it| (share..=share + 1).contains(&it.reads.len())), "{:?}", self.pods);
         let wanted: BTreeSet<u32> = (0..self.parallelism).chain(self.committed.clone()).collect();
-        if read == wanted || (!self.world.state().level2.uses_level3 && read.is_superset(&wanted)) {
+        if read == wanted || (!self.world.state().coordination.uses_level3 && read.is_superset(&wanted)) {
             Ok(())
         } else {
             Err(format!("the members read {read:?} in place of {wanted:?}"))

@@ -37,7 +37,7 @@ fn upgraded(source: &str) -> World {
     world.run(25, |_| {});
     let config = chain(ORDERS, &["kafka", "archive"]);
     world.put(&config);
-    let placed = &world.state().level2.placements[ORDERS];
+    let placed = &world.state().coordination.placements[ORDERS];
     let (mut placement, revision) = (Box::new(placed.placement.clone()), placed.revision);
     (placement.version, placement.stages) = (2, stages(&config));
     assert!(world.apply(RouterCommand::PlacePipeline { pipeline_id: ORDERS.into(), placement, revision }));

@@ -80,7 +80,7 @@ fn heartbeats_do_not_bring_a_displaced_sidecar_back_but_a_registration_does() {
     for id in ["shop/mask-0", "shop/mask-1"] {
         world.apply(RouterCommand::deregister_sidecar(id));
     }
-    assert!(world.state().level2.endpoint_holders.is_empty());
+    assert!(world.state().coordination.endpoint_holders.is_empty());
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn the_state_keeps_revocations_only_from_level_3_on() {
         let pipeline_id = DAILY.into();
         world.apply(RouterCommand::DeletePipeline { pipeline_id });
         world.run(80, |_| {});
-        let count = world.state().level2.heartbeats_since("shop/mask-0", DAILY);
+        let count = world.state().coordination.heartbeats_since("shop/mask-0", DAILY);
         assert_eq!(count.is_some(), is_kept);
     }
 }

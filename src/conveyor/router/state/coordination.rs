@@ -18,10 +18,12 @@ pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";
 /// Replaces the time of a revocation once the owner has shown that it was told.
 pub(crate) const RELEASED: Micros = 0;
 
+/// What coordinates the fleet: where stages run, what is being delivered or revoked, and what is remembered of removed
+/// services and groups.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Level2 {
+pub(crate) struct Coordination {
     /// Whether a command of level 2 or later has been applied.
-    pub(crate) in_use: bool,
+    pub(crate) uses_level2: bool,
     /// Whether a command of level 3 has been applied.
     pub(crate) uses_level3: bool,
     /// The placement of each pipeline. The assignments of these pipelines are exactly their derived tables.
@@ -43,12 +45,12 @@ pub(crate) struct Level2 {
     pub(crate) endpoint_holders: OrderedMap<Id, Id>,
     /// The highest generation of the deleted groups in each [`bucket`].
     pub(crate) retired: OrderedMap<u32, u64>,
-    pub(crate) indexes: Level2Indexes,
+    pub(crate) indexes: CoordinationIndexes,
 }
 
 /// Derived from the records.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Level2Indexes {
+pub(crate) struct CoordinationIndexes {
     /// Pipelines by their runners.
     pub(crate) runs: Pairs,
     /// Pools by member.
@@ -89,7 +91,7 @@ pub(crate) fn bucket(group: &str) -> u32 {
     crc32fast::hash(group.as_bytes()) & 0xffff
 }
 
-impl Level2Indexes {
+impl CoordinationIndexes {
     pub(crate) fn placement(&mut self, pipeline: &Id, placement: &Placement, change: fn(&mut Pairs, &Id, &Id)) {
         for runner in &placement.runners {
             change(&mut self.runs, &runner.sidecar_id, pipeline);
@@ -99,7 +101,7 @@ impl Level2Indexes {
         }
     }
 
-    pub(super) fn rebuild(records: &Level2) -> Self {
+    pub(super) fn rebuild(records: &Coordination) -> Self {
         let mut indexes = Self::default();
         for (pipeline, placed) in &records.placements {
             indexes.placement(pipeline, &placed.placement, Pairs::add);
@@ -119,10 +121,10 @@ impl Level2Indexes {
     }
 }
 
-impl Level2 {
+impl Coordination {
     /// The highest feature level of the commands that have been applied.
     pub(crate) fn level_in_use(&self) -> u32 {
-        1 + u32::from(self.in_use) + u32::from(self.uses_level3)
+        1 + u32::from(self.uses_level2) + u32::from(self.uses_level3)
     }
 
     /// The heartbeats of a sidecar since its table of a pipeline changed, while it is still told of that.
@@ -143,6 +145,6 @@ impl Level2 {
 impl RouterState {
     /// Where a pipeline runs, as the leader has decided. Pipelines that other programs assign have no placement.
     pub fn placement(&self, pipeline: &str) -> Option<&Placement> {
-        Some(&self.level2.placements.get(pipeline)?.placement)
+        Some(&self.coordination.placements.get(pipeline)?.placement)
     }
 }
