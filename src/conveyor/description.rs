@@ -131,8 +131,7 @@ fn edges(config: &PipelineConfig) -> impl Iterator<Item = (&str, &str)> {
         let targets = stage.routing_rules.iter().flat_map(|rule| &rule.target_stages);
         targets.map(|to| (&*stage.id, &**to))
     });
-    let edges = config.edges.iter();
-    edges.map(|edge| (&*edge.from_stage, &*edge.to_stage)).chain(rules)
+    config.edges.iter().map(|edge| (&*edge.from_stage, &*edge.to_stage)).chain(rules)
 }
 
 /// The stages behind a source.

@@ -104,10 +104,8 @@ impl EdgeBuilder {
             .pod_ordinals(self.operator_pods)
             .overload(&to.overload);
         let roles = to.roles.clone();
-        let operator = move |request: tonic::Request<()>| {
-            let admitted = roles.require_operator(&request, "BackupService");
-            admitted.map(|_| request)
-        };
+        let operator =
+            move |request: tonic::Request<()>| roles.require_operator(&request, "BackupService").map(|_| request);
         if let Some(listener) = self.plaintext_backups {
             let Some(backup) = to.backup.clone() else {
                 let why = "backups without TLS need a directory for backups";
@@ -190,8 +188,7 @@ mod tests {
         let plain = || EdgeSecurity::PlainLoopback { role: Role::Writer };
         let builder = || EdgeBuilder::new(EdgeOptions::new(plain()));
         let bind = || tokio::net::TcpListener::bind("127.0.0.1:0");
-        let edge = builder().serve(node.clone(), bind().await.expect("a port"));
-        let edge = edge.expect("an edge");
+        let edge = builder().serve(node.clone(), bind().await.expect("a port")).expect("an edge");
         for path in [
             "/conveyor.raft.v1.Router/Propose",
             "/conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",

@@ -115,8 +115,7 @@ pub(crate) async fn propose_one(
         awaits_local_apply: awaits_local_apply(command),
         proposer,
     };
-    let proposed = intake.propose(encoded, options, handling).await;
-    proposed.map(|(_, response)| response.into_typed())
+    intake.propose(encoded, options, handling).await.map(|(_, response)| response.into_typed())
 }
 
 /// Whether a follower answers only once it has applied the command itself. Leases are renewed and positions are

@@ -116,8 +116,7 @@ mod tests {
     use crate::router::RouterCommand;
 
     fn read(message: &[u8], limit: usize) -> Result<Vec<Item<'_>>, DecodeError> {
-        let items = find_entries(message, ENTRIES, limit)?.into_iter();
-        items.map(|item| Item::decode(&message[item])).collect()
+        find_entries(message, ENTRIES, limit)?.into_iter().map(|item| Item::decode(&message[item])).collect()
     }
 
     fn item(id: u64, command: RouterCommand) -> ProposeItem {

@@ -62,8 +62,7 @@ impl Calls for ProposalStream {
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
         let mut decoded = Vec::with_capacity(items.len());
         for item in items {
-            let item = Item::decode(item);
-            decoded.push(item.map_err(|error| invalid("message", error.to_string()))?);
+            decoded.push(Item::decode(item).map_err(|error| invalid("message", error.to_string()))?);
         }
         for item in decoded {
             let Item { id, unordered, .. } = item;

@@ -31,14 +31,13 @@ const PART_BYTES: usize = 256 << 10;
 /// Record counts and digest of the state.
 pub(super) fn summary(state: &Applied<RouterState>) -> SummaryResponse {
     let summary = state.view.summary();
-    let counts = summary.counts.into_iter();
     SummaryResponse {
         index: state.id.index,
         term: state.id.term,
         time_ms: state.time_us / 1000,
         digest: format!("{:032x}", state.digest),
         rejections: summary.rejections,
-        counts: counts.map(|(name, count)| (name.to_owned(), count)).collect(),
+        counts: summary.counts.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
     }
 }
 
@@ -79,10 +78,8 @@ fn sidecar(sidecar: &SidecarState) -> proto::SidecarRecord {
 }
 
 fn location(state: &RouterState, location: Location) -> proto::ServiceLocation {
-    let service = location.service_id.as_ref();
-    let service = service.and_then(|id| state.services.get(&**id));
-    let sidecar = location.sidecar_id.as_ref();
-    let sidecar = sidecar.and_then(|id| state.sidecars.get(&**id));
+    let service = location.service_id.as_ref().and_then(|id| state.services.get(&**id));
+    let sidecar = location.sidecar_id.as_ref().and_then(|id| state.sidecars.get(&**id));
     let own = service.map(|service| state.lease_of(service));
     let lives_by = own.or_else(|| sidecar.map(|sidecar| &sidecar.lease));
     proto::ServiceLocation {
@@ -125,8 +122,7 @@ impl Single for proto::GetGroupRequest {
 
 impl Single for proto::PartitionOwnerRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
-        let group = state.groups.get(self.group_id.as_str());
-        let group: Option<&GroupState> = group.map(AsRef::as_ref);
+        let group: Option<&GroupState> = state.groups.get(self.group_id.as_str()).map(AsRef::as_ref);
         let owner = state.partition_owner(&self.group_id, self.partition);
         proto::PartitionOwnerResponse {
             at: None,

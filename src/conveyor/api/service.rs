@@ -89,8 +89,7 @@ impl RouterService {
 
     /// The applied state. Waits for a state machine that hangs without blocking a thread.
     async fn newest(&self, deadline: Deadline) -> Result<AppliedState, Status> {
-        let newest = self.node.applied_within(deadline.left()).await;
-        newest.ok_or_else(|| unread(&ReadError::Deadline, &self.node))
+        self.node.applied_within(deadline.left()).await.ok_or_else(|| unread(&ReadError::Deadline, &self.node))
     }
 
     async fn single<Q: Single>(&self, mut request: Request<Q>) -> ReadResult<Q> {
@@ -231,8 +230,7 @@ impl Router for RouterService {
         let origin = Origin::of(&request);
         let request = request.into_inner();
         let at = in_session(request.session).map_err(CommandError::status)?;
-        let command = command(&self.node, role, &origin, request.command).await;
-        let command = command.map_err(CommandError::status)?;
+        let command = command(&self.node, role, &origin, request.command).await.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
         let mut audit = audit::begin(&origin, &command);
         let proposer = deadline.proposer();
@@ -258,8 +256,7 @@ impl Router for RouterService {
             let why = format!("are {count}, at most {MAX_BATCH} fit in a batch");
             return Err(invalid("commands", why));
         }
-        let outcomes = self.propose_all(role, &origin, request, deadline).await;
-        let outcomes = outcomes.map_err(CommandError::status)?;
+        let outcomes = self.propose_all(role, &origin, request, deadline).await.map_err(CommandError::status)?;
         Ok(Response::new(ProposeBatchResponse { outcomes }))
     }
 

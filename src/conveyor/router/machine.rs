@@ -167,8 +167,7 @@ impl StateMachine for RouterStateMachine {
     }
 
     fn count_records(view: &RouterState, section: &str) -> u64 {
-        let found = view.sections().into_iter().find(|(name, ..)| *name == section);
-        found.map_or(0, |(_, count, _)| count as u64)
+        view.sections().into_iter().find(|(name, ..)| *name == section).map_or(0, |(_, count, _)| count as u64)
     }
 
     fn feature_level(command: &RouterCommand) -> u32 {
@@ -195,8 +194,7 @@ impl StateMachine for RouterStateMachine {
     fn due(&self, time_us: Micros) -> Option<RouterCommand> {
         let clock = &self.state.clock;
         let active_us = time_us.max(clock.time_us).saturating_sub(clock.leaderless_us);
-        let search = self.expiry_search.lock();
-        let mut search = search.unwrap_or_else(PoisonError::into_inner);
+        let mut search = self.expiry_search.lock().unwrap_or_else(PoisonError::into_inner);
         search.expire_command(&self.state, active_us)
     }
 

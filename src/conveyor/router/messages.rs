@@ -96,13 +96,11 @@ fn by_pipeline(assignment: Assignment) -> (Id, Arc<Assignment>) {
 }
 
 fn map_to_proto<K: Ord + Clone, T: ToProto<P>, P>(map: &BTreeMap<K, T>) -> BTreeMap<K, P> {
-    let each = map.iter();
-    each.map(|(key, value)| (key.clone(), value.to_proto())).collect()
+    map.iter().map(|(key, value)| (key.clone(), value.to_proto())).collect()
 }
 
 fn map_from_proto<K: Ord, T: FromProto<P>, P>(map: BTreeMap<K, P>) -> Result<BTreeMap<K, T>, String> {
-    let each = map.into_iter();
-    each.map(|(key, value)| Ok((key, T::from_proto(value)?))).collect()
+    map.into_iter().map(|(key, value)| Ok((key, T::from_proto(value)?))).collect()
 }
 
 impl<P, T: ToProto<P>> ToProto<Option<P>> for Option<T> {

@@ -274,8 +274,7 @@ fn read_header(state: &mut RouterState, header: proto::SnapshotHeader) -> Result
         )));
     }
     let wide = |bytes: Vec<u8>| -> Result<u128, RestoreError> {
-        let bytes = <[u8; 16]>::try_from(bytes);
-        let bytes = bytes.map_err(|_| invalid("its header has a digest of another length"))?;
+        let bytes = <[u8; 16]>::try_from(bytes).map_err(|_| invalid("its header has a digest of another length"))?;
         Ok(u128::from_le_bytes(bytes))
     };
     let records = Arc::make_mut(&mut state.coordination);

@@ -79,8 +79,7 @@ impl Groups {
             for name in BTreeSet::from([&*stage.id, service_of(stage), bare].map(Id::from)) {
                 let asked = self.asked.entry(name.clone()).or_default();
                 // Several stages of a pipeline may go by one name.
-                let asked = asked.entry(id.clone()).or_default();
-                asked.push((namespace.into(), stage.parallelism));
+                asked.entry(id.clone()).or_default().push((namespace.into(), stage.parallelism));
                 self.note_stage(&name);
                 self.names.entry(id.clone()).or_default().push(name);
             }
@@ -88,15 +87,13 @@ impl Groups {
     }
 
     fn note_stage(&mut self, name: &Id) {
-        let groups = self.by_stage.range((name.clone(), Id::from(""))..);
-        let groups = groups.take_while(|(stage, _)| stage == name);
+        let groups = self.by_stage.range((name.clone(), Id::from(""))..).take_while(|(stage, _)| stage == name);
         self.dirty.extend(groups.map(|(_, group)| group.clone()));
     }
 
     /// Finds what is due without a change of a group: renewals of leases are not watched.
     pub(super) fn tick(&mut self, state: &RouterState, tick: u64) {
-        let revoking = state.coordination.revocations.keys();
-        let revoking = revoking.filter_map(|id| state.groups.get(id));
+        let revoking = state.coordination.revocations.keys().filter_map(|id| state.groups.get(id));
         let released = revoking.filter(|group| has_released(state, group));
         self.dirty.extend(released.map(|group| group.group_id.clone()));
         // At feature level 2 a partition can be revoked only for another member, so a surplus stays.
@@ -107,8 +104,7 @@ impl Groups {
             }
         }
         let is_crowded = state.groups.len() > MAX_GROUPS / 2;
-        let due = self.unused.iter();
-        let due = due.filter(|(_, since)| is_crowded || tick >= **since + KEPT_TICKS);
+        let due = self.unused.iter().filter(|(_, since)| is_crowded || tick >= **since + KEPT_TICKS);
         self.due = due.map(|(id, _)| id.into()).collect();
     }
 

@@ -109,7 +109,6 @@ impl Heartbeats {
     }
 
     pub(super) fn lost(&self) -> usize {
-        let silent = self.silent.values();
-        silent.filter(|(heard, _)| *heard == Heard::Lost).count()
+        self.silent.values().filter(|(heard, _)| *heard == Heard::Lost).count()
     }
 }

@@ -111,8 +111,7 @@ impl<'a> Known<'a> {
 /// or from another program, so routes may lead to any of these sidecars, unless none has a route.
 fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
     let holders = || state.sidecars_of(pipeline).filter_map(|id| state.sidecars.get(id));
-    let tables = holders().filter_map(|sidecar| sidecar.assignments.get(pipeline));
-    let mut routes = tables.flat_map(|table| &table.stages);
+    let mut routes = holders().filter_map(|sidecar| sidecar.assignments.get(pipeline)).flat_map(|table| &table.stages);
     let entry = routes.all(|route| matches!(route.target, StageTarget::Local { .. }));
     let runners = holders().map(|sidecar| Runner {
         sidecar_id: sidecar.sidecar_id.clone(),

@@ -207,8 +207,7 @@ impl<'a> Layout<'a> {
         if can {
             // A sidecar of its own for this stage would let the other replicas take records too.
             self.is_short |= !by_all;
-            let sources = self.sources.iter_mut();
-            sources.filter(|own| feeds(own)).for_each(|own| own.push(stage));
+            self.sources.iter_mut().filter(|own| feeds(own)).for_each(|own| own.push(stage));
         }
         can
     }
@@ -226,8 +225,7 @@ impl<'a> Layout<'a> {
             if self.parts[nth].rests {
                 continue;
             }
-            let stages = self.parts[nth].stages.iter();
-            let most = stages.map(|stage| self.stages[*stage].replicas).max().unwrap_or(1);
+            let most = self.parts[nth].stages.iter().map(|stage| self.stages[*stage].replicas).max().unwrap_or(1);
             let counts = self.sources.iter().map(|own| self.replicas(own).take(most as usize).count());
             let mut holders = self.holders(&self.parts[nth]);
             if self.fleet.is_heard(&self.parts[nth].sidecars[0]) {
@@ -266,8 +264,7 @@ impl<'a> Layout<'a> {
 
     /// Whether a source may push records into this sidecar, which rules it out as a target.
     pub(super) fn is_source(&self, sidecar: &str) -> bool {
-        let mut sources = self.sources.iter();
-        sources.any(|own| self.fleet.satisfies(sidecar, &self.needs[own[0]]))
+        self.sources.iter().any(|own| self.fleet.satisfies(sidecar, &self.needs[own[0]]))
     }
 
     fn fits(&self, sidecar: &Id, part: &Part) -> bool {

@@ -69,8 +69,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
         labels: [(SIDECAR_LABEL.into(), String::from(&sidecar.sidecar_id))].into(),
         ..ServiceFilter::default()
     };
-    let bound = state.indexes.services_by_sidecar.of(&sidecar.sidecar_id);
-    let bound = bound.filter_map(|id| state.services.get(id));
+    let bound = state.indexes.services_by_sidecar.of(&sidecar.sidecar_id).filter_map(|id| state.services.get(id));
     let registered = state.list_services(&filter).chain(bound);
     for service in registered.filter(|service| service.health != Health::Unhealthy) {
         add(Offer::new(Rule::Registered, &service.service_name, None), &service.endpoint);

@@ -134,8 +134,7 @@ impl Scheduler {
             scheduler.note_sidecar(state, id, true);
         }
         for (id, placed) in &state.coordination.placements {
-            let runners = placed.placement.runners.iter();
-            let runners = runners.filter(|runner| runner.state <= RunnerState::Active);
+            let runners = placed.placement.runners.iter().filter(|runner| runner.state <= RunnerState::Active);
             scheduler.set_sidecars(id, runners.map(|runner| runner.sidecar_id.clone()).collect());
             scheduler.dirty.insert(id.clone());
         }
@@ -214,8 +213,7 @@ impl Scheduler {
 
     /// Adds the next pipeline that has changed to a plan. Returns whether there was one.
     pub(super) fn consider(&mut self, state: &RouterState, plan: &mut Plan) -> bool {
-        let next = self.dirty.pop_first();
-        next.inspect(|id| self.place_pipeline(state, id, None, plan)).is_some()
+        self.dirty.pop_first().inspect(|id| self.place_pipeline(state, id, None, plan)).is_some()
     }
 
     /// Completes a plan with all commands that the changes since the last one call for.
@@ -489,9 +487,8 @@ fn next(
         if wanted.is_none() {
             placement.stages = kept::while_disabled(known, fleet);
         }
-        let mut runners = placement.runners.iter();
         let is_settling = placement.runners != running.runners
-            || runners.any(|runner| wanted.is_none() || fleet.member(&runner.sidecar_id).is_some());
+            || placement.runners.iter().any(|runner| wanted.is_none() || fleet.member(&runner.sidecar_id).is_some());
         return relieved.is_none().then_some(Next {
             placement,
             sidecars: BTreeSet::new(),

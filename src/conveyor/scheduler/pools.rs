@@ -41,8 +41,7 @@ impl Pool {
 
     /// The local endpoints of a live replica.
     fn endpoints(&self, fleet: &Fleet, sidecar: &str) -> Option<Vec<Id>> {
-        let matches = self.matches.as_ref();
-        let each = matches.filter(|_| !self.is_excluded(fleet, sidecar))?.iter();
+        let each = self.matches.as_ref().filter(|_| !self.is_excluded(fleet, sidecar))?.iter();
         each.map(|found| fleet.endpoint(sidecar, found).cloned()).collect()
     }
 

@@ -43,13 +43,11 @@ impl Callers {
     /// Notes that a sidecar uses the connection of a call. A shared one belongs to a proxy, which can drop answers.
     pub(super) fn note(&mut self, id: &Id, mut call: Call) -> Call {
         if self.connections.len() > 2 * self.sidecars.len() {
-            let used = self.sidecars.values().map(|caller| caller.answers.connection());
-            let used: HashSet<_> = used.flatten().collect();
+            let used: HashSet<_> = self.sidecars.values().filter_map(|caller| caller.answers.connection()).collect();
             self.connections.retain(|connection, _| used.contains(connection));
         }
         if let Some(connection) = call.connection {
-            let user = self.connections.entry(connection);
-            let user = user.or_insert_with(|| Some(id.clone()));
+            let user = self.connections.entry(connection).or_insert_with(|| Some(id.clone()));
             user.take_if(|user| user != id);
             call.waits &= user.is_some();
         }

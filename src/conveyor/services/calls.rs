@@ -87,8 +87,7 @@ impl Calls {
     /// Proposes a command, at the leader if need be. Waits for an election, since Conveyor's programs repeat no call: a
     /// sidecar exits if its registration fails.
     pub(super) async fn respond(&self, command: RouterCommand, deadline: Deadline) -> Result<RouterResponse, Status> {
-        let valid = check_names(&self.node, &command).await;
-        valid.map_err(|error| invalid(&error.field, error.why))?;
+        check_names(&self.node, &command).await.map_err(|error| invalid(&error.field, error.why))?;
         // The error of an attempt that may have taken effect, about which later refusals say nothing.
         let mut in_doubt = None;
         let error = loop {
@@ -169,8 +168,7 @@ impl Calls {
         }
         let permit = Arc::clone(&self.watches).try_acquire_owned();
         let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
-        let watched = Watched::new(self.node.clone(), prefixes);
-        let mut watched = watched.map_err(|error| watch_refused(&error))?;
+        let mut watched = Watched::new(self.node.clone(), prefixes).map_err(|error| watch_refused(&error))?;
         let calls = self.clone();
         let (send, receive) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
@@ -238,8 +236,7 @@ impl Calls {
 
     /// [`propose`](Self::propose) for calls that fail if the command is rejected.
     pub(super) async fn apply(&self, command: RouterCommand, deadline: Deadline) -> Result<CommandOutput, Status> {
-        let output = self.propose(command, deadline).await?;
-        output.map_err(|rejection| refused(&rejection))
+        self.propose(command, deadline).await?.map_err(|rejection| refused(&rejection))
     }
 
     /// The state with everything that was acknowledged to any client before this call.
@@ -267,8 +264,7 @@ impl Calls {
         index: LogIndex,
         deadline: Deadline,
     ) -> Result<Arc<Applied<RouterState>>, Status> {
-        let read = self.read_as(ReadConsistency::AtLeast(index), deadline);
-        read.await.map_err(|status| match status.code() {
+        self.read_as(ReadConsistency::AtLeast(index), deadline).await.map_err(|status| match status.code() {
             // The command may have been rejected.
             Code::DeadlineExceeded => deadline_passed(BEHIND, crate::proto::Certainty::Unknown),
             _ => status,
@@ -286,8 +282,7 @@ impl Calls {
         deadline: Deadline,
     ) -> Result<Arc<Applied<RouterState>>, Status> {
         let options = ReadOptions { consistency, deadline: Some(deadline.left()) };
-        let read = self.node.read_with(options).await;
-        read.map_err(|error| unread(&error, &self.node))
+        self.node.read_with(options).await.map_err(|error| unread(&error, &self.node))
     }
 }
 

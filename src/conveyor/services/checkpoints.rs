@@ -107,8 +107,7 @@ fn group_offsets(state: &RouterState, request: &GetGroupOffsetsRequest, effort: 
     let mut offsets = BTreeMap::<String, ByPartition>::new();
     let found = state.group_offsets(&request.group_id, request.source_id.as_deref());
     for (source, partition, offset) in effort.visit(found) {
-        let own = offsets.entry(source.into()).or_default();
-        own.insert(partition, offset.offset);
+        offsets.entry(source.into()).or_default().insert(partition, offset.offset);
     }
     GetGroupOffsetsResponse { source_offsets: to_proto(offsets) }
 }
@@ -125,14 +124,12 @@ fn pipeline_checkpoints(
     let stages = all_stages(state, id);
     let names = names_of(&stages, namespace_of(id));
     let pods = names.iter().flat_map(|&(name, namespace)| {
-        let pods = unregistered(state, namespace, name).into_iter();
-        pods.map(move |pod| (pod, namespace))
+        unregistered(state, namespace, name).into_iter().map(move |pod| (pod, namespace))
     });
     let found = state.checkpoints_of(id, names.iter().copied().chain(effort.visit(pods)));
     let mut offsets = BTreeMap::<String, ByPartition>::new();
     for (key, offset) in effort.visit(found.offsets()) {
-        let own = offsets.entry((&key.source_id).into()).or_default();
-        own.insert(key.partition, offset.offset);
+        offsets.entry((&key.source_id).into()).or_default().insert(key.partition, offset.offset);
     }
     let watermarks = effort.visit(found.sources.iter()).flat_map(|source| {
         let all = state.watermarks(source, None);
@@ -306,8 +303,7 @@ impl CheckpointService for Checkpoints {
         request: Request<WatermarkRequest>,
     ) -> Result<Response<WatermarkResponse>, Status> {
         let deadline = Deadline::of(&request);
-        let given = request.into_inner().watermark;
-        let given = given.ok_or_else(|| invalid("watermark", "is missing"))?;
+        let given = request.into_inner().watermark.ok_or_else(|| invalid("watermark", "is missing"))?;
         let command = RouterCommand::AdvanceWatermark {
             source_id: given.source_id.clone(),
             partition: given.partition,

@@ -170,8 +170,7 @@ pub(super) fn registered(state: &RouterState, service: &ServiceState) -> Registe
 
 /// The partitions of a service in all its groups.
 pub(super) fn partitions(state: &RouterState, service: &str) -> Vec<u32> {
-    let groups = state.groups_of(service);
-    let own = groups.filter_map(|group| group.members.get(service));
+    let own = state.groups_of(service).filter_map(|group| group.members.get(service));
     let mut partitions: Vec<u32> = own.flat_map(|own| own.iter().copied()).collect();
     partitions.sort_unstable();
     partitions.dedup();

@@ -55,8 +55,7 @@ impl FleetService {
         let permit = permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
         let options =
             ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(Deadline::of(&request).left()) };
-        let state = self.node.read_with(options).await;
-        let state = state.map_err(|error| unread(&error, &self.node))?;
+        let state = self.node.read_with(options).await.map_err(|error| unread(&error, &self.node))?;
         let all = records(&state.view);
         let id = request.into_inner().id;
         let found: Vec<_> = if id.is_empty() {

@@ -59,8 +59,7 @@ pub(super) async fn wake_owners(node: RaftNode, listeners: Arc<Listeners>) {
             let Some(StateKey::Group(group)) = StateKey::parse(key) else {
                 continue;
             };
-            let revoked = state.coordination.revocations.get(&*group).into_iter();
-            let revoked = revoked.flat_map(|all| all.keys());
+            let revoked = state.coordination.revocations.get(&*group).into_iter().flat_map(|all| all.keys());
             let owners = revoked.filter_map(|partition| state.partition_owner(&group, *partition));
             let streams = owners.filter_map(|owner| listeners.get(&**owner)).flatten();
             streams.for_each(|stream| stream.notify_one());
@@ -168,8 +167,7 @@ impl HeartbeatStream {
         if !self.services.contains_key(service) {
             self.services.insert(service.to_owned(), Told::default());
             let mut listeners = lock(&self.listeners.0);
-            let streams = listeners.entry(service.to_owned()).or_default();
-            streams.push(Arc::clone(&self.revoked));
+            listeners.entry(service.to_owned()).or_default().push(Arc::clone(&self.revoked));
         }
         self.services.get_mut(service).expect("inserted above")
     }
@@ -182,8 +180,7 @@ impl HeartbeatStream {
             return Vec::new();
         }
         let messages = self.services.iter_mut().filter_map(|(id, told)| {
-            let service = state.services.get(id.as_str());
-            let service = service.filter(|_| told.is_registered(&state, id))?;
+            let service = state.services.get(id.as_str()).filter(|_| told.is_registered(&state, id))?;
             let commands = told.changes(&state, id);
             (!commands.is_empty()).then(|| answer(Some(state.lease_of(service).lease_ms), commands))
         });

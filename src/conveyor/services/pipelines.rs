@@ -58,8 +58,7 @@ fn config(pipeline: &PipelineState) -> PipelineConfig {
 }
 
 fn pipelines(state: &RouterState, request: &ListPipelinesRequest, effort: &Effort) -> ListPipelinesResponse {
-    let all = effort.visit(state.pipelines.values());
-    let found = all.filter(|pipeline| pipeline.enabled || request.include_disabled);
+    let found = effort.visit(state.pipelines.values()).filter(|pipeline| pipeline.enabled || request.include_disabled);
     ListPipelinesResponse { pipelines: effort.collect(found.map(|pipeline| config(pipeline))) }
 }
 
@@ -117,8 +116,7 @@ impl Pipelines {
     /// The record of a pipeline, by a linearizable read. Conveyor's operator repeats its calls three times a second,
     /// so only those that would change this record reach the log.
     async fn current(&self, id: &str, deadline: Deadline) -> Result<Option<Arc<PipelineState>>, Status> {
-        let valid = switch(id.to_owned(), true).validate();
-        valid.map_err(|error| invalid(&error.field, error.why))?;
+        switch(id.to_owned(), true).validate().map_err(|error| invalid(&error.field, error.why))?;
         let state = self.calls.read_as(ReadConsistency::Linearizable, deadline).await?;
         Ok(state.view.pipelines.get(id).cloned())
     }
@@ -217,8 +215,7 @@ impl RouterAdmin for Pipelines {
     ) -> Result<Response<CreatePipelineResponse>, Status> {
         let origin = Origin::of(&request);
         let deadline = Deadline::of(&request);
-        let config = request.into_inner().config;
-        let config = config.ok_or_else(|| invalid("config", "is missing"))?;
+        let config = request.into_inner().config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
         let done = self.put_pipeline(&origin, config, deadline).await?;
         Ok(Response::new(CreatePipelineResponse { success: done.is_ok(), pipeline_id, error: text(done.err()) }))
@@ -348,8 +345,7 @@ impl RouterAdmin for Pipelines {
         let names = request.into_inner().metric_names;
         let state = self.calls.node.state().await;
         let status = self.calls.node.status();
-        let counts = state.summary().counts.into_iter();
-        let counts = counts.map(|(name, count)| (name, count as f64));
+        let counts = state.summary().counts.into_iter().map(|(name, count)| (name, count as f64));
         let of_node = [
             ("term", status.term),
             ("commit_index", status.commit_index),

@@ -73,8 +73,7 @@ fn endpoints(
         group_id: Some(request.group_id.clone()).filter(|id| !id.is_empty()),
         ..ServiceFilter::default()
     };
-    let candidates = effort.visit(state.service_candidates(&filter));
-    let found = candidates.filter(|service| filter.matches(service));
+    let found = effort.visit(state.service_candidates(&filter)).filter(|service| filter.matches(service));
     let found = found.map(|service| {
         let shown = registered(state, service);
         EndpointInfo {
@@ -144,8 +143,7 @@ impl ServiceRegistry for Registry {
             let is_current = state.view.has_registration(&service_id, &registration_id);
             is_current.then_some(RouterCommand::DeregisterService { service_id })
         };
-        let done = self.calls.propose_audited(&origin, command, deadline);
-        done.await?.map_err(|rejection| refused(&rejection))?;
+        self.calls.propose_audited(&origin, command, deadline).await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(DeregisterResponse { success: true, pending_records: 0 }))
     }
 
@@ -224,8 +222,7 @@ impl ServiceRegistry for Registry {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let command = RouterCommand::LeaveGroup { service_id: request.service_id, group_id: request.group_id };
-        let done = self.calls.propose_audited(&origin, [command], deadline);
-        done.await?.map_err(|rejection| refused(&rejection))?;
+        self.calls.propose_audited(&origin, [command], deadline).await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(LeaveGroupResponse { success: true }))
     }
 }
@@ -271,8 +268,7 @@ impl Known {
                 Some(StateKey::Service(id)) => events.extend(self.service(state, filter, &id)),
                 Some(StateKey::Group(id)) => {
                     let group = state.groups.get(&*id);
-                    let now = group.into_iter().flat_map(|group| group.members.keys());
-                    let now: Vec<Id> = now.cloned().collect();
+                    let now: Vec<Id> = group.into_iter().flat_map(|group| group.members.keys()).cloned().collect();
                     members.extend(now.iter().cloned());
                     // Those that have left it.
                     let before = self.groups.insert(id.into_owned(), now);

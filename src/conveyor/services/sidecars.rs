@@ -149,8 +149,7 @@ impl Sidecars {
             let call = callers.note(id, call);
             callers.get(&state, id).answers = Answers::registered(&state, record, call);
         }
-        let own = state.assignments(sidecar);
-        let own = own.filter_map(|table| assignment(&state, sidecar, &table.pipeline_id));
+        let own = state.assignments(sidecar).filter_map(|table| assignment(&state, sidecar, &table.pipeline_id));
         Ok(own.collect())
     }
 
@@ -162,8 +161,7 @@ impl Sidecars {
         }
         let awaited = self.awaited.load(Ordering::Relaxed);
         if self.calls.node.applied_index() < awaited {
-            let caught_up = self.calls.read_at(awaited, deadline).await;
-            caught_up.map_err(|_| Stale::Behind)?;
+            self.calls.read_at(awaited, deadline).await.map_err(|_| Stale::Behind)?;
         }
         Ok(())
     }

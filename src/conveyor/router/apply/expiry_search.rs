@@ -47,8 +47,7 @@ impl ExpirySearch {
             return None;
         }
         let ids = |services: bool| {
-            let ids = expired.iter().filter(|(_, is_service, _)| *is_service == services);
-            ids.map(|(.., id)| id.into()).collect()
+            expired.iter().filter(|(_, is_service, _)| *is_service == services).map(|(.., id)| id.into()).collect()
         };
         Some(RouterCommand::ExpireLeases { sidecars: ids(false), services: ids(true) })
     }
@@ -64,8 +63,7 @@ impl ExpirySearch {
             }
         };
         let sidecars = (!in_services).then(|| entries_after(&state.sidecars, after));
-        let sidecars = sidecars.into_iter().flatten();
-        let sidecars = sidecars.map(|(id, sidecar)| (sidecar.lease.deadline_us(), false, id));
+        let sidecars = sidecars.into_iter().flatten().map(|(id, sidecar)| (sidecar.lease.deadline_us(), false, id));
         let services = entries_after(&state.services, after.filter(|_| in_services));
         let services = services.map(|(id, service)| (service.deadline_us(), true, id));
         let mut left = (state.sidecars.len() + state.services.len()) / PARTS + 1;

@@ -188,8 +188,7 @@ impl Store<'_> {
     ) -> Applied {
         let GroupKey(group_id, _, partition) = key;
         let indexes = &mut *self.hash_indexes;
-        let known = indexes.group_offsets.find(&key);
-        let known = known.map(|number| &mut indexes.group_offsets[number]);
+        let known = indexes.group_offsets.find(&key).map(|number| &mut indexes.group_offsets[number]);
         let entry = known.as_ref().map(|known| known.entry);
         // An offset's entry has the number of its group, which saves a look-up.
         let number = match entry {
@@ -235,10 +234,7 @@ impl Store<'_> {
         };
         let group = &self.hash_indexes.groups[number];
         fence_generation(group, generation)?;
-        let all = || {
-            let sources = offsets.iter();
-            sources.flat_map(|(source, list)| list.iter().map(move |each| (source, each)))
-        };
+        let all = || offsets.iter().flat_map(|(source, list)| list.iter().map(move |each| (source, each)));
         for (_, (partition, _)) in all() {
             fence_owner(group.owners.get(partition), service, *partition)?;
         }

@@ -153,14 +153,12 @@ impl HashIndexes {
 
     /// The number of a source, which is added if it is new.
     fn source_number(&mut self, source: &Id) -> u32 {
-        let found = self.sources.find(&**source);
-        found.unwrap_or_else(|| self.sources.add(source.clone(), SourceWatermarks::default()))
+        self.sources.find(&**source).unwrap_or_else(|| self.sources.add(source.clone(), SourceWatermarks::default()))
     }
 
     /// The id of a source; all keys of a source share its text.
     pub(super) fn source_id(&self, source: &str) -> Id {
-        let found = self.sources.find(source);
-        found.map_or_else(|| source.into(), |number| self.sources.key(number).clone())
+        self.sources.find(source).map_or_else(|| source.into(), |number| self.sources.key(number).clone())
     }
 
     pub(super) fn put_group(&mut self, group: &Arc<GroupState>) {
@@ -216,8 +214,7 @@ impl HashIndexes {
             owner: group,
             feed_number: self.progress_keys.add(ProgressKey::GroupOffset(key.clone())),
         };
-        let owner = None;
-        self.group_offsets.add(key, GroupEntry { entry, owner });
+        self.group_offsets.add(key, GroupEntry { entry, owner: None });
         entry
     }
 

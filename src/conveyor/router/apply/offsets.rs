@@ -86,8 +86,7 @@ impl Store<'_> {
         let (own, global) = raised.map_err(|current| Rejection::Behind { current })?;
         let own = own.of(partition);
         let changed = global.is_some();
-        let global = global.or_else(|| self.state.global_watermark(source));
-        let global = global.unwrap_or(own);
+        let global = global.or_else(|| self.state.global_watermark(source)).unwrap_or(own);
         outcome(changed, CommandOutput::Watermark { own, global })
     }
 

@@ -91,8 +91,7 @@ impl Store<'_> {
 
     fn delete_pipeline(&mut self, id: &str) -> Applied {
         let gone = self.take_pipeline(id).is_some();
-        let runs = &self.state.indexes.sidecars_by_pipeline;
-        let sidecars: Vec<Id> = runs.of(id).cloned().collect();
+        let sidecars: Vec<Id> = self.state.indexes.sidecars_by_pipeline.of(id).cloned().collect();
         self.changes.set_cause(Cause::Cascade);
         self.change_placement(id, |placement| {
             placement.revoke_all();

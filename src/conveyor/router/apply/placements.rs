@@ -146,10 +146,8 @@ impl Store<'_> {
 
     /// Removes members, and moves the last ones into their slots. Returns both.
     fn leave_pool<'a>(&mut self, pool: &Id, left: impl IntoIterator<Item = &'a str>) -> BTreeSet<Id> {
-        let before = self.state.coordination.pools.get(pool).cloned();
-        let before = before.unwrap_or_default();
-        let left = left.into_iter().filter_map(|id| before.get_key_value(id));
-        let left: BTreeMap<&Id, &PoolMember> = left.collect();
+        let before = self.state.coordination.pools.get(pool).cloned().unwrap_or_default();
+        let left: BTreeMap<&Id, &PoolMember> = left.into_iter().filter_map(|id| before.get_key_value(id)).collect();
         let mut changed = BTreeSet::new();
         let len = (before.len() - left.len()) as u32;
         let mut last = before.iter().filter(|(id, member)| member.slot >= len && !left.contains_key(id));
@@ -199,8 +197,7 @@ impl Store<'_> {
         }
         for pipeline in &pipelines {
             self.change_placement(pipeline, |placement| {
-                let runners = placement.runners.iter_mut();
-                for runner in runners.filter(|runner| runner.sidecar_id == sidecar) {
+                for runner in placement.runners.iter_mut().filter(|runner| runner.sidecar_id == sidecar) {
                     runner.state = RunnerState::Revoked;
                 }
             });

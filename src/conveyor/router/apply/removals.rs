@@ -62,8 +62,7 @@ impl Store<'_> {
 
     /// A group without members.
     fn idle_group(&self, id: &str) -> Result<Arc<GroupState>, Rejection> {
-        let group = self.state.groups.get(id);
-        let group = group.ok_or_else(|| not_found("group", id))?;
+        let group = self.state.groups.get(id).ok_or_else(|| not_found("group", id))?;
         match group.members.len() as u64 {
             0 => Ok(Arc::clone(group)),
             members => Err(Rejection::GroupInUse { members }),
@@ -92,11 +91,9 @@ impl Store<'_> {
 
     fn reset_group(&mut self, id: &str, offsets: &BTreeMap<String, BTreeMap<u32, u64>>) -> Changed {
         self.idle_group(id)?;
-        let number = self.hash_indexes.groups.find(id);
-        let number = number.ok_or_else(|| not_found("group", id))?;
+        let number = self.hash_indexes.groups.find(id).ok_or_else(|| not_found("group", id))?;
         let all = offsets.iter().flat_map(|(source, list)| {
-            let each = list.iter();
-            each.map(move |(partition, offset)| (GroupKey(id, source, *partition), *offset))
+            list.iter().map(move |(partition, offset)| (GroupKey(id, source, *partition), *offset))
         });
         self.room_for_group_offsets(all.clone().map(|(key, _)| key))?;
         let mut changed = false;
@@ -154,8 +151,7 @@ impl Store<'_> {
     }
 
     fn delete_watermarks(&mut self, source: &str, only: Option<u32>) -> bool {
-        let found = self.state.watermarks(source, only);
-        let found: Vec<u32> = found.map(|watermark| watermark.partition).collect();
+        let found: Vec<u32> = self.state.watermarks(source, only).map(|watermark| watermark.partition).collect();
         for &partition in &found {
             let key = SourceKey(source, partition);
             let old = self.state.checkpoints.watermarks.remove(&key);

@@ -92,8 +92,7 @@ impl Store<'_> {
         self.withdraw(id);
         self.take_sidecar(id);
         let why = self.changes.set_cause(Cause::Cascade);
-        let bound = &self.state.indexes.services_by_sidecar;
-        let services: Vec<Id> = bound.of(id).cloned().collect();
+        let services: Vec<Id> = self.state.indexes.services_by_sidecar.of(id).cloned().collect();
         let mut groups = BTreeSet::new();
         for service in &services {
             if let Some((_, left)) = self.remove_service(service) {
@@ -138,8 +137,7 @@ impl Store<'_> {
             return Err(not_found("sidecar", id));
         };
         self.count_heartbeat(&id);
-        let bound = self.state.indexes.services_by_sidecar.of(&id);
-        let bound: Vec<Id> = bound.cloned().collect();
+        let bound: Vec<Id> = self.state.indexes.services_by_sidecar.of(&id).cloned().collect();
         for service in &bound {
             self.renew_service(service);
         }
@@ -162,10 +160,7 @@ impl Store<'_> {
         let Some(sidecar) = self.sidecar(id) else {
             return;
         };
-        let said = |service: &SidecarService| {
-            let health = health.get(&*service.service_name);
-            health.copied().unwrap_or(service.health)
-        };
+        let said = |service: &SidecarService| health.get(&*service.service_name).copied().unwrap_or(service.health);
         let services = sidecar.services.iter();
         if services.clone().any(|service| said(service) != service.health) {
             let services = services.map(|service| SidecarService { health: said(service), ..service.clone() });
@@ -209,8 +204,7 @@ impl Store<'_> {
             StageTarget::Remote { sidecar_id, .. } => Some(sidecar_id.as_str()),
             StageTarget::Local { .. } => None,
         });
-        let unknown = targets.filter(|id| !self.state.sidecars.contains_key(*id));
-        let unknown: BTreeSet<&str> = unknown.collect();
+        let unknown: BTreeSet<&str> = targets.filter(|id| !self.state.sidecars.contains_key(*id)).collect();
         unknown.into_iter().map(Id::from).collect()
     }
 
@@ -261,8 +255,7 @@ fn has_same_services(old: &SidecarState, new: &SidecarState) -> bool {
 /// ones: those with a stage on a local endpoint that is no longer offered.
 fn keep_assignments(old: &SidecarState, services: &[SidecarService]) -> (OrderedMap<Id, Arc<Assignment>>, Vec<Id>) {
     let endpoints = |services: &[SidecarService]| -> BTreeSet<Id> {
-        let all = services.iter().map(|service| service.local_endpoint.clone());
-        all.filter(|endpoint| !endpoint.is_empty()).collect()
+        services.iter().map(|service| service.local_endpoint.clone()).filter(|endpoint| !endpoint.is_empty()).collect()
     };
     let now = endpoints(services);
     let withdrawn = &endpoints(&old.services) - &now;

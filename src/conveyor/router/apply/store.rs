@@ -221,8 +221,7 @@ impl Store<'_> {
     fn exchange_locations(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) {
         let names = |sidecar: Option<&SidecarState>| -> BTreeSet<Id> {
             let services = sidecar.map_or(&[][..], |sidecar| &sidecar.services);
-            let names = services.iter().map(|service| service.service_name.clone());
-            names.collect()
+            services.iter().map(|service| service.service_name.clone()).collect()
         };
         let before = names(old);
         let after = names(new);
@@ -304,8 +303,7 @@ impl Store<'_> {
 
     pub(super) fn new_source_offset(&mut self, source: &str, partition: u32, value: Offset) {
         let key = SourcePartition { source_id: self.hash_indexes.source_id(source), partition };
-        let offsets = &mut self.state.checkpoints.source_offsets;
-        let slot = offsets.insert(key.clone(), value);
+        let slot = self.state.checkpoints.source_offsets.insert(key.clone(), value);
         let entry = self.hash_indexes.add_partition(PartitionRecord::Offset, key, slot, self.hasher);
         self.exchange_offset(entry, None, value);
     }
@@ -318,8 +316,7 @@ impl Store<'_> {
             source_id: self.hash_indexes.source_id(source),
             partition,
         };
-        let offsets = &mut self.state.checkpoints.group_offsets;
-        let slot = offsets.insert(key.clone(), value);
+        let slot = self.state.checkpoints.group_offsets.insert(key.clone(), value);
         let entry = self.hash_indexes.add_group_offset(key, slot, group, self.hasher);
         self.exchange_offset(entry, None, value);
     }
@@ -335,8 +332,7 @@ impl Store<'_> {
     /// Returns the watermark of the source.
     pub(super) fn new_watermark(&mut self, source: &str, partition: u32, value: Watermark) -> GlobalWatermark {
         let key = SourcePartition { source_id: self.hash_indexes.source_id(source), partition };
-        let watermarks = &mut self.state.checkpoints.watermarks;
-        let slot = watermarks.insert(key.clone(), value);
+        let slot = self.state.checkpoints.watermarks.insert(key.clone(), value);
         let entry = self.hash_indexes.add_partition(PartitionRecord::Watermark, key, slot, self.hasher);
         self.exchange_watermark(entry, partition, None, &value)
     }
@@ -360,8 +356,7 @@ impl Store<'_> {
 
     /// Takes a lease into account that is new or has another length.
     pub(super) fn note_lease(&mut self, deadline_us: Option<Micros>, is_service: bool, id: &Id) {
-        let search = self.expiry_search.get_mut();
-        let search = search.unwrap_or_else(PoisonError::into_inner);
+        let search = self.expiry_search.get_mut().unwrap_or_else(PoisonError::into_inner);
         search.note(deadline_us, is_service, id);
     }
 }

@@ -48,8 +48,7 @@ impl<K: Ord, V> GrowOnlyMap<K, V> {
 
     /// All pairs in key order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + ExactSizeIterator {
-        let each = self.slots.iter();
-        each.map(|(key, slot)| (key, &self.values[*slot]))
+        self.slots.iter().map(|(key, slot)| (key, &self.values[*slot]))
     }
 
     /// All keys in order, each with the slot of its value.
@@ -63,8 +62,7 @@ impl<K: Ord, V> GrowOnlyMap<K, V> {
         R: RangeBounds<Q>,
         Q: Comparable<K> + ?Sized,
     {
-        let each = self.slots.range(range);
-        each.map(|(key, slot)| (key, &self.values[*slot]))
+        self.slots.range(range).map(|(key, slot)| (key, &self.values[*slot]))
     }
 }
 

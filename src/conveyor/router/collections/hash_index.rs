@@ -57,8 +57,7 @@ impl<K: Hash, T> HashIndex<K, T> {
     pub(crate) fn forget<Q: Hash + Equivalent<K> + ?Sized>(&mut self, key: &Q) -> Option<&T> {
         let number = self.find(key)?;
         let hash = whole(self.half(key));
-        let found = self.numbers.find_entry(hash, |(_, other)| *other == number);
-        found.ok()?.remove();
+        self.numbers.find_entry(hash, |(_, other)| *other == number).ok()?.remove();
         Some(&self[number])
     }
 }
@@ -77,8 +76,7 @@ impl<K, T> HashIndex<K, T> {
     /// All known entries, in any order.
     #[cfg(test)]
     pub(crate) fn all(&self) -> Vec<&(K, T)> {
-        let numbers = self.numbers.iter();
-        numbers.map(|(_, it)| &self.entries[*it as usize]).collect()
+        self.numbers.iter().map(|(_, it)| &self.entries[*it as usize]).collect()
     }
 }
 

@@ -162,8 +162,7 @@ impl TryFrom<proto::RouterCommand> for RouterCommand {
 
     fn try_from(message: proto::RouterCommand) -> Result<Self, CommandError> {
         let unknown = "is missing, or of a kind that this release does not know: upgrade this node";
-        let command = message.command.ok_or_else(|| unknown.to_owned());
-        let command = command.and_then(Self::from_message);
+        let command = message.command.ok_or_else(|| unknown.to_owned()).and_then(Self::from_message);
         command.map_err(|why| CommandError { field: "command".into(), why })
     }
 }

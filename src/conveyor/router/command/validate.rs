@@ -157,8 +157,7 @@ impl Valid for Option<EventTime> {
 
 impl Valid for BTreeMap<u32, SourceWatermark> {
     fn check(&self, _field: &str) -> Check {
-        let mut each = self.values();
-        each.try_for_each(|watermark| watermark.event_time.check("event_time"))
+        self.values().try_for_each(|watermark| watermark.event_time.check("event_time"))
     }
 }
 

@@ -128,8 +128,7 @@ impl Fields {
     }
 
     pub(super) fn flag(&mut self, name: &'static str) -> bool {
-        let flag = self.optional(&[name], "true or false", |value| value.as_bool());
-        flag.unwrap_or(false)
+        self.optional(&[name], "true or false", |value| value.as_bool()).unwrap_or(false)
     }
 
     pub(super) fn bytes_or_empty(&mut self, name: &'static str) -> Vec<u8> {
@@ -164,8 +163,7 @@ impl Fields {
             let Value::Object(object) = value else {
                 return None;
             };
-            let pairs = object.into_iter();
-            pairs.map(|(key, value)| read(&key, value).map(|value| (key, value))).collect()
+            object.into_iter().map(|(key, value)| read(&key, value).map(|value| (key, value))).collect()
         });
         map.unwrap_or_default()
     }
@@ -185,8 +183,7 @@ impl Fields {
         what: &str,
         read: impl Fn(Value) -> Option<T>,
     ) -> BTreeMap<u32, T> {
-        let map = self.optional(&[name], what, |value| partitions(value, read));
-        map.unwrap_or_default()
+        self.optional(&[name], what, |value| partitions(value, read)).unwrap_or_default()
     }
 
     /// A value in the form that serde prints; the default if it is missing.

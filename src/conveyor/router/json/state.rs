@@ -8,8 +8,7 @@ use serde::{Serialize, Serializer};
 
 impl Serialize for RouterState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let locations = self.service_locations.iter();
-        let locations = locations.map(|(name, sidecars)| (name, sidecars.keys().collect()));
+        let locations = self.service_locations.iter().map(|(name, sidecars)| (name, sidecars.keys().collect()));
         let locations: BTreeMap<_, Vec<_>> = locations.collect();
         let mut form = serializer.serialize_struct("RouterState", 11)?;
         form.serialize_field("index", &self.index())?;
@@ -31,19 +30,16 @@ impl Serialize for Checkpoints {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut offsets: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (key, value) in self.source_offsets.iter() {
-            let source = offsets.entry(&key.source_id).or_default();
-            source.insert(key.partition, value);
+            offsets.entry(&key.source_id).or_default().insert(key.partition, value);
         }
         let mut watermarks: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (key, value) in self.watermarks.iter() {
-            let source = watermarks.entry(&key.source_id).or_default();
-            source.insert(key.partition, value);
+            watermarks.entry(&key.source_id).or_default().insert(key.partition, value);
         }
         let mut groups: BTreeMap<_, BTreeMap<_, BTreeMap<_, _>>> = BTreeMap::new();
         for (key, value) in self.group_offsets.iter() {
             let group = groups.entry(&key.group_id).or_default();
-            let source = group.entry(&key.source_id).or_default();
-            source.insert(key.partition, value);
+            group.entry(&key.source_id).or_default().insert(key.partition, value);
         }
         let mut form = serializer.serialize_struct("Checkpoints", 4)?;
         form.serialize_field("source_offsets", &offsets)?;

@@ -32,8 +32,7 @@ const KINDS: [Kind; 6] = ["service", "sidecar", "pipeline", "group", "stage", "p
 
 fn known_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Kind, D::Error> {
     let word = String::deserialize(deserializer)?;
-    let known = KINDS.into_iter().find(|kind| *kind == word);
-    known.ok_or_else(|| D::Error::custom("a kind of a newer release"))
+    KINDS.into_iter().find(|kind| *kind == word).ok_or_else(|| D::Error::custom("a kind of a newer release"))
 }
 
 impl RouterResponse {

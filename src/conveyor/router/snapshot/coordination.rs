@@ -35,8 +35,7 @@ pub(super) fn records(coordination: &Coordination) -> Vec<Level2Record> {
     let names = coordination.checkpoint_names.iter().map(|(service, name)| {
         Record::CheckpointName(proto::CheckpointName { service_id: service.into(), service_name: name.into() })
     });
-    let namespaces = coordination.checkpoint_namespaces.iter();
-    let namespaces = namespaces.map(|(service, namespace)| {
+    let namespaces = coordination.checkpoint_namespaces.iter().map(|(service, namespace)| {
         Record::CheckpointNamespace(proto::CheckpointNamespace {
             service_id: service.into(),
             namespace: namespace.into(),
@@ -93,8 +92,7 @@ pub(super) fn add(coordination: &mut Coordination, message: Level2Record) -> Res
             coordination.pools.insert(record.pool_id.into(), pool);
         }
         Record::Deliveries(record) => {
-            let pipelines = record.pipelines.into_iter();
-            let pipelines = pipelines.map(|(id, count)| (Id::from(id), count as u8));
+            let pipelines = record.pipelines.into_iter().map(|(id, count)| (Id::from(id), count as u8));
             let delivery = Delivery { term: record.term, pipelines: OrderedMap::from_iter(pipelines) };
             for sidecar in record.sidecars {
                 coordination.deliveries.insert(sidecar.into(), delivery.clone());

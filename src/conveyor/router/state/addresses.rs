@@ -28,8 +28,7 @@ impl RouterState {
     #[cfg(feature = "conveyor")]
     pub(crate) fn sidecars_at(&self, endpoint: &Id) -> Vec<&Id> {
         let address = address(endpoint);
-        let all = self.indexes.sidecars_by_address.of(&address);
-        all.take_while(|_| !address.is_empty()).collect()
+        self.indexes.sidecars_by_address.of(&address).take_while(|_| !address.is_empty()).collect()
     }
 
     /// The sidecar that last claimed an endpoint. It may have left since.

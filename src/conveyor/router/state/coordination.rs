@@ -135,8 +135,7 @@ impl Coordination {
 
     /// The sidecars that a placement may give a table, some of them twice.
     pub(crate) fn holders<'a>(&'a self, placement: &'a Placement) -> impl Iterator<Item = &'a Id> {
-        let pools = placement.sources.iter();
-        let pools = pools.filter_map(|source| self.pools.get(&source.pool_id));
+        let pools = placement.sources.iter().filter_map(|source| self.pools.get(&source.pool_id));
         let runners = placement.runners.iter().map(|runner| &runner.sidecar_id);
         runners.chain(pools.flat_map(OrderedMap::keys))
     }

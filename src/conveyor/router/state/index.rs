@@ -182,8 +182,7 @@ impl RouterState {
             }
         }
         self.indexes = Indexes::rebuild(self);
-        let checkpoints = self.checkpoints.service_checkpoints.values();
-        self.checkpoint_bytes = checkpoints.map(|checkpoint| checkpoint.size()).sum();
+        self.checkpoint_bytes = self.checkpoints.service_checkpoints.values().map(|checkpoint| checkpoint.size()).sum();
         self.records = self.hash_records();
     }
 }

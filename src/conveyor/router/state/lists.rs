@@ -74,15 +74,13 @@ impl<'a> PipelineCheckpoints<'a> {
     /// Offsets of these sources, in the order of sources and partitions.
     pub fn offsets(&self) -> impl Iterator<Item = (&'a SourcePartition, &'a Offset)> {
         let offsets = &self.state.checkpoints.source_offsets;
-        let sources = self.sources.iter();
-        sources.flat_map(|source| partitions(offsets, source, ALL))
+        self.sources.iter().flat_map(|source| partitions(offsets, source, ALL))
     }
 
     /// Watermarks of these sources, in the order of sources and partitions.
     pub fn watermarks(&self) -> impl Iterator<Item = (&'a SourcePartition, &'a Watermark)> {
         let watermarks = &self.state.checkpoints.watermarks;
-        let sources = self.sources.iter();
-        sources.flat_map(|source| partitions(watermarks, source, ALL))
+        self.sources.iter().flat_map(|source| partitions(watermarks, source, ALL))
     }
 }
 
@@ -104,22 +102,19 @@ fn partitions<'a, T: Clone>(
     range: RangeInclusive<u32>,
 ) -> impl Iterator<Item = (&'a SourcePartition, &'a T)> {
     let keys = SourceKey(source, *range.start())..=SourceKey(source, *range.end());
-    let found = (!range.is_empty()).then(|| map.range(keys));
-    found.into_iter().flatten()
+    (!range.is_empty()).then(|| map.range(keys)).into_iter().flatten()
 }
 
 impl RouterState {
     /// The lease of a service: its own, or that of the sidecar that it is bound to.
     pub fn lease_of<'a>(&'a self, service: &'a ServiceState) -> &'a Lease {
-        let sidecar = service.sidecar_id.as_ref();
-        let sidecar = sidecar.and_then(|id| self.sidecars.get(&**id));
+        let sidecar = service.sidecar_id.as_ref().and_then(|id| self.sidecars.get(&**id));
         sidecar.map_or(&service.lease, |sidecar| &sidecar.lease)
     }
 
     /// The pipelines that match `filter`, in the order of their ids.
     pub fn list_pipelines<'a>(&'a self, filter: &'a PipelineFilter) -> impl Iterator<Item = &'a Arc<PipelineState>> {
-        let found = entries_after(&self.pipelines, filter.after.as_deref());
-        let pipelines = found.map(|(_, pipeline)| pipeline);
+        let pipelines = entries_after(&self.pipelines, filter.after.as_deref()).map(|(_, pipeline)| pipeline);
         pipelines.filter(|pipeline| pipeline.enabled || !filter.enabled_only)
     }
 
@@ -140,8 +135,7 @@ impl RouterState {
     /// The assignments of a sidecar for the pipelines after `after`, or all, in their order.
     pub fn assignments_after(&self, sidecar: &str, after: Option<&str>) -> impl Iterator<Item = &Arc<Assignment>> {
         let sidecar = self.sidecars.get(sidecar).into_iter();
-        let found = sidecar.flat_map(move |sidecar| entries_after(&sidecar.assignments, after));
-        found.map(|(_, assignment)| assignment)
+        sidecar.flat_map(move |sidecar| entries_after(&sidecar.assignments, after)).map(|(_, assignment)| assignment)
     }
 
     /// The locations of services with this name after `after`, or all: first those that sidecars offer, then
@@ -198,8 +192,7 @@ impl RouterState {
             }
             _ => Bound::Included(GroupKey(group, source.unwrap_or(""), 0)),
         };
-        let offsets = &self.checkpoints.group_offsets;
-        let found = offsets.range((start, Bound::Unbounded));
+        let found = self.checkpoints.group_offsets.range((start, Bound::Unbounded));
         found.take_while(move |(key, _)| {
             *key.group_id == *group && source.is_none_or(|source| *key.source_id == *source)
         })
@@ -244,8 +237,7 @@ impl RouterState {
             services.extend(found.filter(|id| namespace.is_empty() || inside.contains(&self.service_namespace(id))));
         }
         let stages: BTreeSet<&str> = names.into_iter().map(|(name, _)| name).collect();
-        let checkpoints = services.iter().filter_map(|service| newest.get(*service));
-        let checkpoints: Vec<_> = checkpoints.collect();
+        let checkpoints: Vec<_> = services.iter().filter_map(|service| newest.get(*service)).collect();
         let named = checkpoints.iter().flat_map(|checkpoint| checkpoint.source_offsets.keys());
         let sources = stages.iter().filter(|stage| !is_service(stage)).chain(&services).copied();
         PipelineCheckpoints {
@@ -259,9 +251,7 @@ impl RouterState {
 }
 
 fn offers<'a>(sidecar: &'a SidecarState, name: &'a str) -> impl Iterator<Item = (LocationKey, Location)> + 'a {
-    let services = sidecar.services.iter();
-    let services = services.filter(move |service| *service.service_name == *name);
-    services.map(|service| {
+    sidecar.services.iter().filter(move |service| *service.service_name == *name).map(|service| {
         let location = Location {
             service_type: service.service_type.clone(),
             endpoint: sidecar.endpoint.clone(),

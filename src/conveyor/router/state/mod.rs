@@ -167,8 +167,7 @@ impl FromStr for Health {
 
     fn from_str(word: &str) -> Result<Self, ParseHealthError> {
         let all = [Self::Healthy, Self::Degraded, Self::Unhealthy, Self::Unknown];
-        let found = all.into_iter().find(|health| health.as_str() == word);
-        found.ok_or(ParseHealthError)
+        all.into_iter().find(|health| health.as_str() == word).ok_or(ParseHealthError)
     }
 }
 
@@ -283,8 +282,7 @@ pub struct ServiceCheckpoint {
 impl ServiceCheckpoint {
     /// Bytes that count against the limit of all checkpoints.
     pub(crate) fn size(&self) -> u64 {
-        let sources = self.source_offsets.iter();
-        let offsets = sources.map(|(source, offsets)| source.len() + 12 * offsets.len());
+        let offsets = self.source_offsets.iter().map(|(source, offsets)| source.len() + 12 * offsets.len());
         let ids = self.service_id.len() + self.checkpoint_id.len();
         (ids + self.data.len() + offsets.sum::<usize>()) as u64
     }

@@ -131,27 +131,23 @@ impl RouterState {
 
     /// The next offset to read of a source's partition.
     pub fn source_offset(&self, source: &str, partition: u32) -> Option<Offset> {
-        let offsets = &self.checkpoints.source_offsets;
-        offsets.get(&SourceKey(source, partition)).copied()
+        self.checkpoints.source_offsets.get(&SourceKey(source, partition)).copied()
     }
 
     /// The offsets of a source in the order of its partitions; only that of `partition` if given.
     pub fn source_offsets(&self, source: &str, partition: Option<u32>) -> impl Iterator<Item = (u32, Offset)> {
-        let found = self.source_offsets_in(source, partitions(partition));
-        found.map(|(key, offset)| (key.partition, *offset))
+        self.source_offsets_in(source, partitions(partition)).map(|(key, offset)| (key.partition, *offset))
     }
 
     /// The watermark of a source's partition.
     pub fn watermark(&self, source: &str, partition: u32) -> Option<GlobalWatermark> {
-        let watermarks = &self.checkpoints.watermarks;
-        let found = watermarks.get(&SourceKey(source, partition))?;
+        let found = self.checkpoints.watermarks.get(&SourceKey(source, partition))?;
         Some(found.of(partition))
     }
 
     /// The watermarks of a source in the order of its partitions; only that of `partition` if given.
     pub fn watermarks(&self, source: &str, partition: Option<u32>) -> impl Iterator<Item = GlobalWatermark> {
-        let found = self.watermarks_in(source, partitions(partition));
-        found.map(|(key, watermark)| watermark.of(key.partition))
+        self.watermarks_in(source, partitions(partition)).map(|(key, watermark)| watermark.of(key.partition))
     }
 
     /// The watermark of a source: that of the partition with the lowest event time, then the lowest number.
@@ -162,8 +158,7 @@ impl RouterState {
 
     /// The next offset to read of a source's partition, for a group.
     pub fn group_offset(&self, group: &str, source: &str, partition: u32) -> Option<Offset> {
-        let offsets = &self.checkpoints.group_offsets;
-        offsets.get(&GroupKey(group, source, partition)).copied()
+        self.checkpoints.group_offsets.get(&GroupKey(group, source, partition)).copied()
     }
 
     /// The offsets of a group in the order of source and partition; only those of `source` if given.
@@ -172,15 +167,13 @@ impl RouterState {
         group: &'a str,
         source: Option<&'a str>,
     ) -> impl Iterator<Item = (&'a Id, u32, Offset)> {
-        let found = self.group_offsets_after(group, source, None);
-        found.map(|(key, offset)| (&key.source_id, key.partition, *offset))
+        self.group_offsets_after(group, source, None).map(|(key, offset)| (&key.source_id, key.partition, *offset))
     }
 
     /// The locations of services with this name: first those that sidecars offer, then registered services,
     /// each in the order of their ids.
     pub fn locate(&self, name: &str) -> Vec<Location> {
-        let found = self.locations_after(name, None);
-        found.map(|(_, location)| location).collect()
+        self.locations_after(name, None).map(|(_, location)| location).collect()
     }
 
     /// The services that match `filter`, in the order of their ids.
@@ -227,8 +220,7 @@ impl RouterState {
 
     /// The groups that a service is a member of, in order.
     pub fn groups_of<'a>(&'a self, service: &str) -> impl Iterator<Item = &'a Arc<GroupState>> {
-        let groups = self.indexes.memberships.of(service);
-        groups.filter_map(|group| self.groups.get(&**group))
+        self.indexes.memberships.of(service).filter_map(|group| self.groups.get(&**group))
     }
 
     /// The member of a group that owns a partition.

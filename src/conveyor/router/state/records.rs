@@ -13,8 +13,7 @@ fn full_service(service: &ServiceState) -> Proto {
 
 /// Builds the record of a sidecar, with the assignments of the pipelines that `has` accepts.
 fn full_sidecar(sidecar: &SidecarState, has: impl Fn(&str) -> bool) -> Proto {
-    let assignments = sidecar.assignments.values();
-    let assignments = assignments.filter(|assignment| has(&assignment.pipeline_id));
+    let assignments = sidecar.assignments.values().filter(|assignment| has(&assignment.pipeline_id));
     Proto::Sidecar(proto::SidecarRecord {
         assignments: assignments.map(|assignment| assignment.to_proto()).collect(),
         timestamp: sidecar.timestamp,
@@ -71,8 +70,7 @@ impl RouterState {
     /// An estimate of the records' size in a snapshot, bytes, in constant time: from the first records of each
     /// section, and exact for checkpoints.
     pub fn approximate_bytes(&self) -> u64 {
-        let sections = self.stored_sections().into_iter();
-        let others = sections.filter(|(name, ..)| *name != "service_checkpoints");
+        let others = self.stored_sections().into_iter().filter(|(name, ..)| *name != "service_checkpoints");
         let estimates = others.map(|(_, count, records)| {
             let mut seen = 0;
             let mut bytes = 0;

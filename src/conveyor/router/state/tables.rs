@@ -22,8 +22,7 @@ pub(crate) struct Tables<'a> {
 impl<'a> Tables<'a> {
     pub(crate) fn new(pipeline: &'a Id, placed: &'a Placed) -> Self {
         let mut targets = BTreeMap::<_, Vec<_>>::new();
-        let runners = placed.placement.runners.iter();
-        for runner in runners.filter(|runner| !runner.entry && runner.state.is_routed()) {
+        for runner in placed.placement.runners.iter().filter(|runner| !runner.entry && runner.state.is_routed()) {
             for stage in &runner.stages {
                 targets.entry(stage).or_default().push(runner);
             }

@@ -43,8 +43,7 @@ fn without_lease(value: &[u8]) -> proto::WatchedValue {
 }
 
 fn bare(mirror: &Mirror) -> BTreeMap<&String, proto::WatchedValue> {
-    let each = mirror.iter();
-    each.map(|(key, value)| (key, without_lease(value))).collect()
+    mirror.iter().map(|(key, value)| (key, without_lease(value))).collect()
 }
 
 fn follow(mirror: &mut Mirror, change: &Change<'_>) {

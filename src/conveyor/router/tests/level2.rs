@@ -331,8 +331,7 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
     for step in 0..1500_u64 {
         let draw = |salt: u8, below| xxhash_rust::xxh3::xxh3_64(&[&step.to_le_bytes()[..], &[salt]].concat()) % below;
         let nth = draw(0, lines.len() as u64) as usize;
-        let line = lines[nth].replace('@', &draw(1, 2).to_string());
-        let line = line.replace('#', &draw(2, 3).to_string());
+        let line = lines[nth].replace('@', &draw(1, 2).to_string()).replace('#', &draw(2, 3).to_string());
         let outcome = checked.apply_line(&line.replace('%', &draw(3, 9).to_string()));
         applied[nth] += usize::from(matches!(outcome, Outcome::Applied(_)));
         if by_tier(step >= 300, false) && applied.iter().all(|count| *count > 5) {

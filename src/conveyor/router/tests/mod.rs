@@ -120,8 +120,7 @@ fn keys_of_a_source_share_one_text_after_a_snapshot_too() {
 fn a_snapshot_with_an_offset_of_an_unknown_group_is_refused() {
     let mut state = RouterState::default();
     let key = GroupPartition { group_id: "g".into(), source_id: "s".into(), partition: 0 };
-    let offsets = &mut state.checkpoints.group_offsets;
-    offsets.insert(key, Offset::default());
+    state.checkpoints.group_offsets.insert(key, Offset::default());
     state.derive();
     let mut bytes = Vec::new();
     let frozen = Box::new(snapshot::FrozenState(Arc::new(state)));

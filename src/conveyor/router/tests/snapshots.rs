@@ -90,8 +90,7 @@ fn wrong_contents_are_refused_with_their_reason() {
         for (why, change) in changes {
             let mut contents = Contents::of(&machine);
             change(&mut contents);
-            let error = target.restore(&mut &*contents.in_chunks_of(len));
-            let error = error.expect_err(why).to_string();
+            let error = target.restore(&mut &*contents.in_chunks_of(len)).expect_err(why).to_string();
             assert!(error.contains(why), "{why}: {error}");
             assert_eq!(target.state(), machine.state());
         }

@@ -59,8 +59,7 @@ impl Scan<'_> {
                 found.all(|(_, assignment)| self.visit(&(id, &**assignment), visit))
             }),
             4 => self.pairs(&state.service_locations, |name, sidecars, range| {
-                let mut found = sidecars.range::<_, str>(range);
-                found.all(|(sidecar, ())| self.visit(&(name, sidecar), visit))
+                sidecars.range::<_, str>(range).all(|(sidecar, ())| self.visit(&(name, sidecar), visit))
             }),
             5 => self.records(&state.groups, visit),
             6 => self.partitions(&checkpoints.source_offsets, visit),
@@ -84,8 +83,7 @@ impl Scan<'_> {
             Some(after) => Bound::Excluded(first_id(after)),
             None => Bound::Included(&*self.id),
         };
-        let found = map.range::<_, str>((start, Bound::Unbounded));
-        let mut found = found.take_while(|(id, _)| self.covers(id));
+        let mut found = map.range::<_, str>((start, Bound::Unbounded)).take_while(|(id, _)| self.covers(id));
         found.all(|(_, record)| self.visit(&**record, visit))
     }
 
@@ -96,12 +94,10 @@ impl Scan<'_> {
         mut each: impl FnMut(&Id, &T, (Bound<&str>, Bound<&str>)) -> bool,
     ) -> bool {
         let start = Bound::Included(self.after.map_or(&*self.id, first_id));
-        let found = map.range::<_, str>((start, Bound::Unbounded));
-        let mut found = found.take_while(|(id, _)| self.covers(id));
+        let mut found = map.range::<_, str>((start, Bound::Unbounded)).take_while(|(id, _)| self.covers(id));
         found.all(|(id, value)| {
             let after = self.after.filter(|key| first_id(key) == &**id);
-            let start = after.and_then(second_id);
-            let start = start.map_or(Bound::Unbounded, Bound::Excluded);
+            let start = after.and_then(second_id).map_or(Bound::Unbounded, Bound::Excluded);
             each(id, value, (start, Bound::Unbounded))
         })
     }
@@ -116,8 +112,7 @@ impl Scan<'_> {
             }
             _ => Bound::Included(SourceKey(&self.id, 0)),
         };
-        let found = map.range((start, Bound::Unbounded));
-        let mut found = found.take_while(|(key, _)| self.covers(&key.source_id));
+        let mut found = map.range((start, Bound::Unbounded)).take_while(|(key, _)| self.covers(&key.source_id));
         found.all(|record| self.visit(&record, visit))
     }
 
@@ -127,8 +122,7 @@ impl Scan<'_> {
             _ => Bound::Included(GroupKey(&self.id, "", 0)),
         };
         let offsets = &self.state.checkpoints.group_offsets;
-        let found = offsets.range((start, Bound::Unbounded));
-        let mut found = found.take_while(|(key, _)| self.covers(&key.group_id));
+        let mut found = offsets.range((start, Bound::Unbounded)).take_while(|(key, _)| self.covers(&key.group_id));
         found.all(|record| self.visit(&record, visit))
     }
 }

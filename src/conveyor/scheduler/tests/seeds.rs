@@ -202,8 +202,7 @@ impl Run {
                     // An update can give a stage's id to another service.
                     let has_services = |config: &PipelineConfig| {
                         passed.iter().all(|(stage, at)| {
-                            let mut all = config.stages.iter();
-                            all.any(|it| it.id == *stage && self.offers[*at] == [service_of(it)])
+                            config.stages.iter().any(|it| it.id == *stage && self.offers[*at] == [service_of(it)])
                         })
                     };
                     let is_whole = versions

@@ -234,15 +234,13 @@ impl World {
 
     /// The tables that the cluster shows for a sidecar.
     pub(super) fn shown(&self, id: &str) -> BTreeMap<String, Vec<StageAssignment>> {
-        let tables = self.state().assignments(id);
-        tables.map(|it| (String::from(&it.pipeline_id), it.stages.clone())).collect()
+        self.state().assignments(id).map(|it| (String::from(&it.pipeline_id), it.stages.clone())).collect()
     }
 
     /// The sidecars whose heartbeat is due in this second.
     pub(super) fn due(&self) -> Vec<String> {
         let is_due = |it: &Sidecar| it.phase == self.second % 10 && it.silent_until <= self.second;
-        let due = self.sidecars.iter().filter(|(_, it)| is_due(it));
-        due.map(|(id, _)| id.clone()).collect()
+        self.sidecars.iter().filter(|(_, it)| is_due(it)).map(|(id, _)| id.clone()).collect()
     }
 
     /// A heartbeat, whose answer may be lost. Returns the number of its commands.

@@ -207,6 +207,5 @@ fn is_address(endpoint: &str) -> bool {
     }
     // Conveyor's sidecars write an IPv6 address without brackets.
     let authority = endpoint.split('/').next().unwrap_or_default();
-    let parts = authority.rsplit_once(':');
-    parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    authority.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }

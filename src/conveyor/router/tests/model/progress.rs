@@ -71,8 +71,7 @@ impl Model {
     }
 
     pub(super) fn watermarks<'a>(&'a self, source: &'a str) -> impl Iterator<Item = GlobalWatermark> + 'a {
-        let marks = self.records.watermarks.iter();
-        let marks = marks.filter(move |((id, _), _)| id == source);
+        let marks = self.records.watermarks.iter().filter(move |((id, _), _)| id == source);
         marks.map(|((_, partition), mark)| GlobalWatermark {
             partition: *partition,
             position: mark.position,
@@ -243,8 +242,7 @@ impl Model {
     }
 
     pub(super) fn owner(&self, group: &str, partition: u32) -> Option<Id> {
-        let members = self.records.groups.get(group)?.members.iter();
-        let mut owners = members.filter(|it| it.partitions.contains(&partition));
+        let mut owners = self.records.groups.get(group)?.members.iter().filter(|it| it.partitions.contains(&partition));
         owners.next().map(|it| (&*it.service_id).into())
     }
 

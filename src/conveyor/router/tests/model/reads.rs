@@ -117,8 +117,7 @@ fn services(model: &Model, state: &RouterState, id: &str) -> Check {
                 && (!filter.healthy_only || it.health == "healthy")
                 && filter.labels.iter().all(|(key, value)| it.labels.get(key) == Some(value))
         };
-        let all = model.records.services.values().filter(takes);
-        let all = all.map(|it| it.service_id.as_str()).collect();
+        let all = model.records.services.values().filter(takes).map(|it| it.service_id.as_str()).collect();
         let found = state.list_services(&filter).map(|it| it.service_id.as_str());
         same(&format!("services by {filter:?}"), found.collect::<Vec<_>>(), all)?;
     }
@@ -147,12 +146,10 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
         same("a watermark", state.watermark(id, wanted), model.own_watermark(id, wanted))?;
         let range = if model.index.is_multiple_of(2) { wanted..=u32::MAX } else { 1..=wanted };
         let inside = offsets.iter().filter(|(partition, _)| range.contains(partition));
-        let found = state.source_offsets_in(id, range.clone());
-        let found = found.map(|(key, offset)| (key.partition, *offset));
+        let found = state.source_offsets_in(id, range.clone()).map(|(key, offset)| (key.partition, *offset));
         same("offsets in a range", found.collect(), Vec::from_iter(inside.copied()))?;
         let inside = marks.iter().filter(|mark| range.contains(&mark.partition));
-        let found = state.watermarks_in(id, range.clone());
-        let found = found.map(|(key, mark)| (key.partition, mark.position));
+        let found = state.watermarks_in(id, range.clone()).map(|(key, mark)| (key.partition, mark.position));
         let inside = inside.map(|mark| (mark.partition, mark.position));
         same("watermarks in a range", found.collect(), Vec::from_iter(inside))?;
     }
@@ -160,8 +157,7 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
 }
 
 fn group(model: &Model, state: &RouterState, id: &str) -> Check {
-    let groups = model.records.groups.values();
-    let joined = groups.filter(|group| group.members.iter().any(|it| it.service_id == id));
+    let joined = model.records.groups.values().filter(|group| group.members.iter().any(|it| it.service_id == id));
     let joined: Vec<_> = joined.map(|group| group.group_id.as_str()).collect();
     let found = state.groups_of(id).map(|group| group.group_id.as_str());
     same("groups of a service", found.collect(), joined)?;
@@ -228,8 +224,7 @@ fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     let routes = run.flat_map(|((sidecar, _), it)| it.stages.iter().map(move |stage| (sidecar, stage)));
     let stages: BTreeSet<&str> = routes.clone().map(|(_, it)| it.stage_id.as_str()).collect();
     // A checkpoint outlives its service.
-    let ids = records.services.keys().chain(records.checkpoints.keys());
-    let ids: BTreeSet<&str> = ids.map(String::as_str).collect();
+    let ids: BTreeSet<&str> = records.services.keys().chain(records.checkpoints.keys()).map(String::as_str).collect();
     let mut services = ids.clone();
     services
         .retain(|service| routes.clone().any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage)));

@@ -60,8 +60,7 @@ impl Records {
     pub(super) fn of(state: &RouterState) -> Self {
         let checkpoints = &state.checkpoints;
         let assignments = state.sidecars.iter().flat_map(|(sidecar, record)| {
-            let each = record.assignments.iter();
-            each.map(|(id, record)| {
+            record.assignments.iter().map(|(id, record)| {
                 assert_eq!(*id, record.pipeline_id);
                 let record = proto::PipelineAssignment {
                     pipeline_id: id.to_string(),
@@ -95,8 +94,7 @@ impl Records {
         let mut locations = BTreeMap::<&str, BTreeSet<&str>>::new();
         for (id, sidecar) in &self.sidecars {
             for service in &sidecar.services {
-                let there = locations.entry(&service.service_name).or_default();
-                there.insert(id);
+                locations.entry(&service.service_name).or_default().insert(id);
             }
         }
         locations
@@ -181,8 +179,7 @@ impl Records {
 }
 
 fn plain<T, P>(map: &crate::router::OrderedMap<Id, Arc<T>>, record: fn(&str, &T) -> P) -> BTreeMap<String, P> {
-    let each = map.iter();
-    each.map(|(id, value)| (id.to_string(), record(id, value))).collect()
+    map.iter().map(|(id, value)| (id.to_string(), record(id, value))).collect()
 }
 
 fn sidecar(id: &str, record: &SidecarState) -> proto::SidecarRecord {
@@ -242,8 +239,7 @@ fn pipeline(id: &str, record: &PipelineState) -> proto::PipelineRecord {
 /// Also checks that the owners are the inverse of the members.
 fn group(id: &str, record: &GroupState) -> proto::GroupRecord {
     assert_eq!(record.group_id, id);
-    let members = record.members.iter();
-    let pairs = members.flat_map(|(id, parts)| parts.iter().map(move |part| (*part, id)));
+    let pairs = record.members.iter().flat_map(|(id, parts)| parts.iter().map(move |part| (*part, id)));
     let owners: BTreeMap<u32, &Id> = pairs.collect();
     assert!(record.owners.iter().map(|(part, id)| (*part, id)).eq(owners), "owners: {record:?}");
     let member = |(id, partitions): (&Id, &Arc<[u32]>)| proto::GroupMember {

@@ -102,8 +102,7 @@ impl Model {
         };
         let free = self.records.services.iter().filter(|(_, it)| it.sidecar_id.is_none());
         let services: BTreeSet<_> = free.filter_map(|(id, it)| ended(it.lease, id)).collect();
-        let sidecars = self.records.sidecars.iter();
-        let sidecars: BTreeSet<_> = sidecars.filter_map(|(id, it)| ended(it.lease, id)).collect();
+        let sidecars: BTreeSet<_> = self.records.sidecars.iter().filter_map(|(id, it)| ended(it.lease, id)).collect();
         let any = !sidecars.is_empty() || !services.is_empty();
         let ids = |ended: BTreeSet<(u64, String)>| ended.into_iter().map(|(_, id)| id).collect();
         any.then(|| RouterCommand::ExpireLeases { sidecars: ids(sidecars), services: ids(services) })
@@ -324,9 +323,7 @@ impl Model {
     }
 
     pub(super) fn sidecars_of(&self, pipeline: &str) -> Vec<String> {
-        let pairs = self.records.assignments.keys();
-        let pairs = pairs.filter(|(_, id)| id == pipeline);
-        pairs.map(|(sidecar, _)| sidecar.clone()).collect()
+        self.records.assignments.keys().filter(|(_, id)| id == pipeline).map(|(sidecar, _)| sidecar.clone()).collect()
     }
 
     pub(super) fn unassign(&mut self, sidecar: &str, pipeline: &str) -> bool {

@@ -78,8 +78,7 @@ impl Model {
             let target = stage.target.as_ref().and_then(|it| it.target.as_ref());
             matches!(target, Some(Target::Local(local)) if lost.contains(&local.endpoint))
         };
-        let own = self.records.assignments.iter();
-        let own = own.filter(|((sidecar, _), _)| sidecar == id);
+        let own = self.records.assignments.iter().filter(|((sidecar, _), _)| sidecar == id);
         let own = own.map(|((_, pipeline), it)| (pipeline.clone(), it.stages.iter().any(is_lost)));
         let (dropped, stay): (Vec<_>, Vec<_>) = own.partition(|(_, dropped)| *dropped);
         for (pipeline, _) in &dropped {
@@ -90,8 +89,7 @@ impl Model {
     }
 
     fn bound(&self, sidecar: &str) -> Vec<String> {
-        let services = self.records.services.iter();
-        let bound = services.filter(|(_, it)| it.sidecar_id.as_deref() == Some(sidecar));
+        let bound = self.records.services.iter().filter(|(_, it)| it.sidecar_id.as_deref() == Some(sidecar));
         bound.map(|(id, _)| id.clone()).collect()
     }
 
@@ -100,8 +98,7 @@ impl Model {
             return Deregistered::default();
         }
         let services = self.bound(id);
-        let groups = services.iter().flat_map(|it| self.remove_service(it));
-        let groups: BTreeSet<String> = groups.collect();
+        let groups: BTreeSet<String> = services.iter().flat_map(|it| self.remove_service(it)).collect();
         let all = std::mem::take(&mut self.records.assignments).into_iter();
         let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = all.partition(|((sidecar, _), _)| sidecar == id);
         self.records.assignments = others;
@@ -120,8 +117,7 @@ impl Model {
     }
 
     pub(super) fn heartbeat(&mut self, id: &str, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
-        let there = self.records.sidecars.get(id).cloned();
-        let mut sidecar = there.ok_or_else(|| missing("sidecar", id))?;
+        let mut sidecar = self.records.sidecars.get(id).cloned().ok_or_else(|| missing("sidecar", id))?;
         let renewed = |lease: Option<proto::Lease>| self.lease(lease.map_or(0, |it| it.lease_ms));
         let news = |name: &str, is: &str| health.get(name).filter(|word| **word != is);
         (sidecar.lease, sidecar.timestamp) = (renewed(sidecar.lease), timestamp);
@@ -198,8 +194,7 @@ impl Model {
             }
         }
         for id in sorted(services) {
-            let record = self.records.services.get(&id);
-            let free = record.filter(|it| it.sidecar_id.is_none());
+            let free = self.records.services.get(&id).filter(|it| it.sidecar_id.is_none());
             if free.is_some_and(|it| self.is_over(it.lease.as_ref(), self.time_us)) {
                 self.remove_service(&id);
                 gone_services.push(Id::from(id));
@@ -212,15 +207,13 @@ impl Model {
 }
 
 fn local_endpoints(sidecar: &proto::SidecarRecord) -> BTreeSet<String> {
-    let services = sidecar.services.iter();
-    let all = services.map(|service| service.local_endpoint.clone());
+    let all = sidecar.services.iter().map(|service| service.local_endpoint.clone());
     all.filter(|endpoint| !endpoint.is_empty()).collect()
 }
 
 fn remote_targets(stages: &[proto::StageAssignment]) -> impl Iterator<Item = &str> {
     use proto::stage_target::Target;
-    let targets = stages.iter();
-    let targets = targets.filter_map(|stage| stage.target.as_ref()?.target.as_ref());
+    let targets = stages.iter().filter_map(|stage| stage.target.as_ref()?.target.as_ref());
     targets.filter_map(|target| match target {
         Target::Remote(remote) => Some(remote.sidecar_id.as_str()),
         Target::Local(_) => None,
