@@ -175,7 +175,7 @@ mod tests {
             client.ready().await.expect("ready");
             let (method, codec) = (PathAndQuery::from_static(path), ProstCodec::default());
             let answer = client.unary::<(), (), _>(Request::new(()), method, codec);
-            let code = answer.await.map_or_else(|it| it.code(), |_| Code::Ok);
+            let code = answer.await.map_or_else(|status| status.code(), |_| Code::Ok);
             assert_ne!(code, Code::Unimplemented, "{path}");
         }
         ROUTED.get() - before < 10

@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn pods_belong_to_workloads_with_names_of_any_length() {
-        for (word, len) in ["orders-", "a", "é"].into_iter().flat_map(|it| (0..70).map(move |len| (it, len))) {
+        for (word, len) in ["orders-", "a", "é"].into_iter().flat_map(|word| (0..70).map(move |len| (word, len))) {
             let name = String::from_iter(word.chars().cycle().take(len)) + "ee";
             assert!(belongs_to(&format!("{name}-12"), &name));
             for middle in ["", "75b9c8d4f7-", "75b9c8d4f-", "75b9c8-", "75b9c-", "29012345-"] {

@@ -241,7 +241,7 @@ mod tests {
         replica.apply(RouterCommand::assign_pipeline("p", "a", ["read"]));
         let state = replica.state();
         let [one, two] = [1, 2].map(|level| describe_pipeline(state, &state.pipelines["p"], level).waits);
-        let said: Vec<_> = one.iter().map(|it| (&*it.stage_id, &*it.reason)).collect();
+        let said: Vec<_> = one.iter().map(|wait| (&*wait.stage_id, &*wait.reason)).collect();
         assert_eq!(said, [("mask", LEVEL_2)]);
         assert!(two.is_empty());
     }

@@ -271,9 +271,9 @@ impl HashIndexes {
                 })
         }
         let (sources, groups) = (&self.sources, &self.groups);
-        same((&self.source_offsets, sources), (&anew.source_offsets, &anew.sources), |it| *it)
-            && same((&self.watermarks, sources), (&anew.watermarks, &anew.sources), |it| *it)
-            && same((&self.group_offsets, groups), (&anew.group_offsets, &anew.groups), |it| it.entry)
+        same((&self.source_offsets, sources), (&anew.source_offsets, &anew.sources), |entry| *entry)
+            && same((&self.watermarks, sources), (&anew.watermarks, &anew.sources), |entry| *entry)
+            && same((&self.group_offsets, groups), (&anew.group_offsets, &anew.groups), |offset| offset.entry)
             && self.group_offsets.all().iter().all(|(key, offset)| {
                 let group = &groups[offset.entry.owner];
                 offset.owner.as_ref().is_none_or(|(generation, owner)| {

@@ -76,7 +76,7 @@ impl<K, T> HashIndex<K, T> {
     /// All known entries, in any order.
     #[cfg(test)]
     pub(crate) fn all(&self) -> Vec<&(K, T)> {
-        self.numbers.iter().map(|(_, it)| &self.entries[*it as usize]).collect()
+        self.numbers.iter().map(|(_, number)| &self.entries[*number as usize]).collect()
     }
 }
 

@@ -327,7 +327,7 @@ mod tests {
         for len in 0..70 {
             let plain: String = " ~".chars().cycle().take(len).collect();
             assert!(is_printable_ascii(&plain), "{len}");
-            for (at, odd) in (0..=len).flat_map(|at| ['\x1f', '\x7f', 'é'].map(|it| (at, it))) {
+            for (at, odd) in (0..=len).flat_map(|at| ['\x1f', '\x7f', 'é'].map(|odd| (at, odd))) {
                 let mut text = plain.clone();
                 text.insert(at, odd);
                 assert!(!is_printable_ascii(&text), "{text:?}");

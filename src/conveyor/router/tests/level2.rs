@@ -96,7 +96,7 @@ const SAMPLES: &str = include_str!("../../../../tests/router/level2.ndjson");
 /// Sidecar `a` is the source of pipeline `p`, and routes to `b`.
 fn placed() -> Checked {
     let mut checked = Checked::after(BEFORE);
-    SAMPLES.lines().take(3).for_each(|it| checked.changes(it));
+    SAMPLES.lines().take(3).for_each(|line| checked.changes(line));
     assert_eq!(checked.state().sidecars_of("p").count(), 2);
     checked
 }
@@ -141,7 +141,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
             checked.state().active_us()
         };
         let [_, earlier, _, last] =
-            [r#"{"m1":[1]}"#, wanted, r#"{"m1":[1]}"#, wanted].map(|it| assign(&mut checked, it));
+            [r#"{"m1":[1]}"#, wanted, r#"{"m1":[1]}"#, wanted].map(|assignments| assign(&mut checked, assignments));
         for (caller, told, owner) in [
             (r#""m1""#, earlier, Some("m1")),
             (r#""m2""#, last, Some("m1")),
@@ -152,7 +152,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
                 r#"{{"RenewRegistration":{{"service_id":{caller},"told":{{"g":{{"1":{told}}}}}}}}}"#
             ));
             assign(&mut checked, wanted);
-            assert_eq!(checked.state().partition_owner("g", 1).map(|it| &**it), owner, "{caller}");
+            assert_eq!(checked.state().partition_owner("g", 1).map(|id| &**id), owner, "{caller}");
         }
         assert!(checked.state().coordination.revocations.is_empty());
     }
@@ -243,7 +243,7 @@ fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
             checked.changes(&format!(
                 r#"{{"SpreadPartitions":{{"group_id":"g","assignments":{assignments},"generation":{generation}}}}}"#
             ));
-            let owner = |it| checked.state().partition_owner("g", it).map(String::from);
+            let owner = |partition| checked.state().partition_owner("g", partition).map(String::from);
             [1, 2].map(|partition| owner(partition).unwrap_or_default())
         };
         checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#);
@@ -264,7 +264,7 @@ fn a_group_with_members_refuses_resets_and_another_stage() {
     let mut checked = Checked::after(BEFORE);
     let join = r#"{"JoinGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#;
     checked.changes(join);
-    for line in SAMPLES.lines().skip(9).take(4).filter(|it| !it.contains("Unused")) {
+    for line in SAMPLES.lines().skip(9).take(4).filter(|line| !line.contains("Unused")) {
         assert_eq!(checked.rejects(line), "GroupInUse");
     }
     let other_stage = r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"t"}}"#;

@@ -15,7 +15,7 @@ struct Contents {
 impl Contents {
     fn of(machine: &RouterStateMachine) -> Self {
         let header = SnapshotHeader::decode_length_delimited(&snapshot_of(machine)[16..]);
-        let sections = machine.state().sections().map(|it| it.2.collect());
+        let sections = machine.state().sections().map(|section| section.2.collect());
         Self {
             header: header.expect("behind the magic and the head of a chunk"),
             sections: (1..).zip(sections).collect(),
@@ -68,16 +68,16 @@ fn a_snapshot_may_end_anywhere_in_a_chunk() {
 fn wrong_contents_are_refused_with_their_reason() {
     type Change = fn(&mut Contents);
     let changes: [(&str, Change); 9] = [
-        ("feature level 4", |it| it.header.feature_level = 4),
-        ("do not give the digest", |it| it.header.rejections += 1),
-        ("sections are not in order", |it| it.sections[3].0 = 5),
-        ("ends inside a section", |it| it.sections.truncate(7)),
-        ("after its last section", |it| it.rest.push(0)),
-        ("key order", |it| it.sections[1].1.extend_from_within(..)),
-        ("key order", |it| it.sections[6].1.reverse()),
-        ("wrong section", |it| it.sections[0].1 = std::mem::take(&mut it.sections[1].1)),
-        ("two owners", |it| {
-            if let Some(Record::Group(group)) = &mut it.sections[3].1[0].record {
+        ("feature level 4", |contents| contents.header.feature_level = 4),
+        ("do not give the digest", |contents| contents.header.rejections += 1),
+        ("sections are not in order", |contents| contents.sections[3].0 = 5),
+        ("ends inside a section", |contents| contents.sections.truncate(7)),
+        ("after its last section", |contents| contents.rest.push(0)),
+        ("key order", |contents| contents.sections[1].1.extend_from_within(..)),
+        ("key order", |contents| contents.sections[6].1.reverse()),
+        ("wrong section", |contents| contents.sections[0].1 = std::mem::take(&mut contents.sections[1].1)),
+        ("two owners", |contents| {
+            if let Some(Record::Group(group)) = &mut contents.sections[3].1[0].record {
                 group.members.extend_from_within(..);
             }
         }),

@@ -116,7 +116,7 @@ impl Run {
         for command in told.changes(self.world.state(), &pod.id) {
             match command {
                 Command::Assign(own) => pod.reads.extend(own.partitions),
-                Command::Revoke(lost) => pod.reads.retain(|it| !lost.partitions.contains(it)),
+                Command::Revoke(lost) => pod.reads.retain(|partition| !lost.partitions.contains(partition)),
                 other => panic!("{other:?}"),
             }
         }
@@ -160,10 +160,10 @@ impl Run {
     }
 
     fn check(&self) -> Result<(), String> {
-        for pod in self.pods.iter().filter(|it| self.is_registered(it)) {
+        for pod in self.pods.iter().filter(|pod| self.is_registered(pod)) {
             for &partition in &pod.reads {
                 let owner = self.world.state().partition_owner(GROUP, partition);
-                if owner.is_none_or(|it| it.as_str() != pod.id) {
+                if owner.is_none_or(|owner| owner.as_str() != pod.id) {
                     return Err(format!("{} still reads partition {partition} of {owner:?}", pod.id));
                 }
             }
@@ -192,9 +192,9 @@ impl Run {
         let commands = self.world.commands;
         (0..5).try_for_each(|_| self.second(false))?;
         assert_eq!(self.world.commands, commands, "it goes on moving");
-        let read: BTreeSet<u32> = self.pods.iter().flat_map(|it| it.reads.clone()).collect();
+        let read: BTreeSet<u32> = self.pods.iter().flat_map(|pod| pod.reads.clone()).collect();
         let share = read.len() / self.pods.len();
-        assert!(self.pods.iter().all(|it| (share..=share + 1).contains(&it.reads.len())), "{:?}", self.pods);
+        assert!(self.pods.iter().all(|pod| (share..=share + 1).contains(&pod.reads.len())), "{:?}", self.pods);
         let wanted: BTreeSet<u32> = (0..self.parallelism).chain(self.committed.clone()).collect();
         if read == wanted || (!self.world.state().coordination.uses_level3 && read.is_superset(&wanted)) {
             Ok(())
@@ -221,7 +221,7 @@ fn run(seed: u64, level3_at: u64, losses_at: u64) -> Result<(), String> {
 
 #[test]
 fn a_partition_moves_only_once_its_owner_is_told_gone_or_unregistered() {
-    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
+    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |count| count.parse().expect("a number"));
     for seed in 0..seeds {
         let upgrade = seed % 2 * 80;
         assert_eq!(run(seed, upgrade, upgrade), Ok(()), "seed {seed}");
@@ -235,7 +235,7 @@ fn feature_level_2_keeps_owners_apart_only_while_no_answer_is_lost() {
     }
     let faults: Vec<_> = (0..12).filter_map(|seed| run(seed, u64::MAX, 0).err()).collect();
     println!("{faults:#?}");
-    assert!(faults.iter().any(|it| it.contains("still reads")));
+    assert!(faults.iter().any(|fault| fault.contains("still reads")));
 }
 
 #[test]

@@ -37,8 +37,8 @@ fn daily(world: &World) -> Option<&str> {
 }
 
 fn waits(world: &World) -> Vec<(&str, &str)> {
-    let waits = world.state().placement(DAILY).into_iter().flat_map(|it| &it.waits);
-    waits.map(|it| (&*it.stage_id, &*it.service)).collect()
+    let waits = world.state().placement(DAILY).into_iter().flat_map(|placement| &placement.waits);
+    waits.map(|wait| (&*wait.stage_id, &*wait.service)).collect()
 }
 
 fn version(world: &World) -> u64 {
@@ -94,7 +94,7 @@ fn sidecars_give_a_pipeline_up_while_the_host_runs_it() {
         world.run(60, |_| {});
         assert_eq!((daily(&world), waits(&world)), (expected, vec![]));
         let described = world.state().pipelines[DAILY].description();
-        assert!(described.is_some_and(|it| it.enabled && it.stages == config.stages));
+        assert!(described.is_some_and(|description| description.enabled && description.stages == config.stages));
     }
 }
 
@@ -207,7 +207,7 @@ fn a_sidecar_with_two_sources_gets_the_stages_of_both_or_no_table() {
     let (sidecar_id, undo) = ("both".to_owned(), false);
     world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
     world.sidecars.remove("refunds");
-    world.run(50, |world| assert!(world.path("both", DAILY).is_none_or(|it| it.contains(&"mask"))));
+    world.run(50, |world| assert!(world.path("both", DAILY).is_none_or(|path| path.contains(&"mask"))));
 }
 
 #[test]
@@ -232,10 +232,10 @@ fn log_and_snapshot_grow_with_sidecars_plus_pipelines() {
 /// `CONVEYOR_SCHEDULER_PIPELINES=2000` makes 10,000 sidecars, and `--nocapture` shows the time.
 #[test]
 fn one_sidecar_that_comes_or_goes_concerns_only_its_pipelines() {
-    let count = std::env::var("CONVEYOR_SCHEDULER_PIPELINES").map_or(200, |it| it.parse().expect("a number"));
+    let count = std::env::var("CONVEYOR_SCHEDULER_PIPELINES").map_or(200, |count| count.parse().expect("a number"));
     let mut world = World::new();
     for nth in 0..count {
-        let names = ["orders", "mask", "archive"].map(|it| format!("{it}-{}", nth / 10));
+        let names = ["orders", "mask", "archive"].map(|service| format!("{service}-{}", nth / 10));
         world.put(&chain(&format!("shop/p{nth}"), &names.each_ref().map(String::as_str)));
         for (pod, (name, kind)) in
             [(0, "source"), (1, "transform"), (1, "transform"), (2, "sink"), (2, "sink")].into_iter().enumerate()
@@ -247,7 +247,7 @@ fn one_sidecar_that_comes_or_goes_concerns_only_its_pipelines() {
     world.schedule(None);
     println!("{count} pipelines on {} sidecars: placed in {:?}", 5 * count, begun.elapsed());
     let state = world.state();
-    assert!(state.pipelines.values().all(|it| running_version(state, it) == 1));
+    assert!(state.pipelines.values().all(|pipeline| running_version(state, pipeline) == 1));
 
     let (load, before) = (world.load("shop/mask-0-1"), (world.considered, world.commands));
     world.start("shop/mask-0-999999", [generic("transform")]);
@@ -306,6 +306,6 @@ fn only_groups_without_members_and_offsets_go_by_themselves() {
         world.run(seconds, |_| {});
         assert_eq!(world.state().groups.len(), count);
     }
-    let left: BTreeSet<&str> = world.state().groups.keys().map(|it| &**it).collect();
+    let left: BTreeSet<&str> = world.state().groups.keys().map(|id| &**id).collect();
     assert_eq!(left, ["with-members", "with-offsets"].into());
 }

@@ -20,7 +20,7 @@ fn register(world: &mut World, id: &str, sidecar: &str) {
 
 fn kept(world: &World) -> Vec<String> {
     let stages = placed_stages(world.state(), ORDERS);
-    stages.iter().flat_map(|it| Selector::parse(&it.service).kept).map(String::from).collect()
+    stages.iter().flat_map(|stage| Selector::parse(&stage.service).kept).map(String::from).collect()
 }
 
 fn sink<'a>(world: &'a World, source: &str) -> Option<&'a str> {

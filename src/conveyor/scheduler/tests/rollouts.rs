@@ -12,7 +12,7 @@ pub(super) fn running() -> World {
 }
 
 pub(super) fn start_at(world: &mut World, id: &str, endpoint: &str, kind: &str) {
-    world.sidecars.retain(|_, it| it.endpoint != endpoint);
+    world.sidecars.retain(|_, sidecar| sidecar.endpoint != endpoint);
     world.register_at(id, endpoint, vec![generic(kind)]);
     world.schedule(None);
     world.answer_registration(id);
@@ -43,7 +43,7 @@ fn a_source_at_a_targets_address_waits_only_with_the_pipelines_of_that_target() 
         world.elect();
         start_at(&mut world, "shop/orders-1", "shop/mask-0:1", "source");
         assert!(world.shown("shop/orders-1").keys().eq(["shop/p0"]), "{fate}");
-        world.run(35, |world| assert!(daily(world).is_none_or(|it| it.contains("mask"))));
+        world.run(35, |world| assert!(daily(world).is_none_or(|path| path.contains("mask"))));
         assert!(world.path("shop/orders-1", DAILY).is_some(), "{fate}");
     }
 }
@@ -72,7 +72,7 @@ fn heartbeats_do_not_bring_a_displaced_sidecar_back_but_a_registration_does() {
     let mut world = running();
     start_at(&mut world, "shop/mask-1", "http://SHOP/mask-0:1/", "transform");
     world.apply(RouterCommand::ClaimEndpoint { sidecar_id: "shop/mask-0".into(), if_vacant: true });
-    let loads = |world: &World| ["shop/mask-0", "shop/mask-1"].map(|it| world.load(it));
+    let loads = |world: &World| ["shop/mask-0", "shop/mask-1"].map(|id| world.load(id));
     world.run(60, |world| assert_eq!(loads(world), [0, 1]));
     assert!(world.sidecars["shop/mask-0"].tables.is_empty());
     world.start("shop/mask-0", [generic("transform")]);
@@ -108,8 +108,8 @@ fn new_sources_do_not_hold_up_a_drain_and_a_registration_ends_it() {
     for nth in 1..=12 {
         world.start(&format!("shop/orders-{nth}"), [generic("source")]);
         world.run(5, |world| {
-            let mut sources = world.sidecars.keys().filter(|it| it.contains("orders"));
-            assert!(sources.all(|it| world.path(it, DAILY).is_some()));
+            let mut sources = world.sidecars.keys().filter(|id| id.contains("orders"));
+            assert!(sources.all(|id| world.path(id, DAILY).is_some()));
         });
     }
     assert!(world.sidecars["shop/mask-0"].tables.is_empty());
@@ -123,7 +123,7 @@ fn only_a_lost_sidecar_gives_way() {
     for (id, lost) in [("shop/mask-0", None), ("shop/archive-0", Some("shop/mask-0"))] {
         world.sidecars.remove(id);
         world.run(18, |_| {});
-        assert_eq!(longest_lost(world.state(), LOST_US).map(|it| it.as_str()), lost);
+        assert_eq!(longest_lost(world.state(), LOST_US).map(|id| id.as_str()), lost);
     }
 }
 

@@ -48,12 +48,12 @@ struct Run {
 
 /// The stages that a batch passes in a sidecar with these services, or none if that is no source of the pipeline.
 fn expected<'a>(config: &'a PipelineConfig, services: &[&str]) -> BTreeSet<&'a str> {
-    let sources = config.stages.iter().filter(|it| it.stage_type() == StageType::Source);
-    let sources = sources.filter(|it| services.contains(&service_of(it)));
-    let mut stages: BTreeSet<&str> = sources.map(|it| &*it.id).collect();
+    let sources = config.stages.iter().filter(|stage| stage.stage_type() == StageType::Source);
+    let sources = sources.filter(|stage| services.contains(&service_of(stage)));
+    let mut stages: BTreeSet<&str> = sources.map(|stage| &*stage.id).collect();
     for _ in &config.stages {
-        let next = config.edges.iter().filter(|it| stages.contains(&*it.from_stage));
-        stages.extend(next.map(|it| &*it.to_stage).collect::<Vec<_>>());
+        let next = config.edges.iter().filter(|edge| stages.contains(&*edge.from_stage));
+        stages.extend(next.map(|edge| &*edge.to_stage).collect::<Vec<_>>());
     }
     stages
 }
@@ -76,13 +76,13 @@ impl Run {
     /// A new address, or more often one of the last that became free.
     fn any_address(&mut self) -> String {
         let nth = self.below(3);
-        let is_free = |address: &&String| self.world.sidecars.values().all(|it| it.endpoint != **address);
+        let is_free = |address: &&String| self.world.sidecars.values().all(|sidecar| sidecar.endpoint != **address);
         let free = self.addresses.iter().rev().filter(is_free).take(2).nth(nth).cloned();
         free.unwrap_or_else(|| format!("pod-{}:1", self.pods))
     }
 
     fn stop(&mut self, id: &str) {
-        self.addresses.extend(self.world.sidecars.remove(id).map(|it| it.endpoint));
+        self.addresses.extend(self.world.sidecars.remove(id).map(|sidecar| sidecar.endpoint));
     }
 
     /// Starts a new pod, or with `id` starts one again.
@@ -181,7 +181,7 @@ impl Run {
     }
 
     fn check(&mut self) {
-        let sidecars = self.world.sidecars.iter().filter(|(_, it)| !it.is_stale);
+        let sidecars = self.world.sidecars.iter().filter(|(_, sidecar)| !sidecar.is_stale);
         for (id, sidecar) in sidecars {
             for pipeline in sidecar.tables.keys() {
                 let (passed, is_acknowledged) = self.world.push(id, pipeline);
@@ -197,17 +197,19 @@ impl Run {
                 // A target has a table too, but no source pushes into it.
                 let is_entry = passed.iter().any(|(stage, at)| at == id && *stage == "stage-0");
                 let newest = versions.last().expect("a version");
-                let is_source = versions.iter().all(|it| !expected(it, services).is_empty());
+                let is_source = versions.iter().all(|config| !expected(config, services).is_empty());
                 if is_acknowledged && (is_entry || is_source) {
                     // An update can give a stage's id to another service.
                     let has_services = |config: &PipelineConfig| {
                         passed.iter().all(|(stage, at)| {
-                            config.stages.iter().any(|it| it.id == *stage && self.offers[*at] == [service_of(it)])
+                            config.stages.iter().any(|configured| {
+                                configured.id == *stage && self.offers[*at] == [service_of(configured)]
+                            })
                         })
                     };
                     let is_whole = versions
                         .iter()
-                        .any(|it| expected(it, services) == stages && (!self.is_real || has_services(it)));
+                        .any(|config| expected(config, services) == stages && (!self.is_real || has_services(config)));
                     assert!(is_whole, "{pipeline} at {id} passes {passed:?}; newest: {newest:?}");
                     self.acknowledged += 1;
                 }
@@ -227,7 +229,7 @@ impl Run {
             }
             if !is_lost {
                 let mut shown = self.world.shown(&id);
-                shown.retain(|it, _| !is_withheld(self.world.state(), &id, it));
+                shown.retain(|pipeline, _| !is_withheld(self.world.state(), &id, pipeline));
                 if self.world.sidecars[&id].tables == shown {
                     _ = self.unchecked.remove(&id)
                 } else {
@@ -262,7 +264,7 @@ impl Run {
         assert_eq!(self.world.commands, commands, "it goes on moving");
         for (pipeline, versions) in &self.versions {
             let record = self.world.state().pipelines.get(*pipeline);
-            let is_enabled = record.is_some_and(|it| it.enabled);
+            let is_enabled = record.is_some_and(|record| record.enabled);
             assert_eq!(self.world.state().placement(pipeline).is_some(), is_enabled);
             for (id, sidecar) in &self.world.sidecars {
                 let wanted = expected(versions.last().expect("a version"), &self.offers[id]);
@@ -273,7 +275,7 @@ impl Run {
                 } else if !wanted.is_empty() {
                     let placement = self.world.state().placement(pipeline);
                     assert!(is_acknowledged, "{pipeline} at {id}: {placement:?}");
-                    assert!(passed.iter().map(|it| it.0).eq(wanted), "{pipeline} at {id}: {placement:?}");
+                    assert!(passed.iter().map(|step| step.0).eq(wanted), "{pipeline} at {id}: {placement:?}");
                 }
             }
         }
@@ -298,7 +300,7 @@ impl Run {
         (0..90).for_each(|_| self.second(true));
         for (id, pipeline, stages) in working {
             let placement = self.world.state().placement(pipeline);
-            let passed = self.world.path(&id, pipeline).map(|it| it.len());
+            let passed = self.world.path(&id, pipeline).map(|path| path.len());
             assert_eq!(passed, Some(stages), "{pipeline} at {id}: {placement:?}");
         }
     }
@@ -306,7 +308,8 @@ impl Run {
 
 #[test]
 fn a_batch_passes_every_stage_once_or_is_refused() {
-    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(by_tier(2, 12), |it| it.parse().expect("a number"));
+    let seeds =
+        std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(by_tier(2, 12), |count| count.parse().expect("a number"));
     let mut acknowledged = 0;
     for seed in 0..seeds {
         println!("seed {seed}");
@@ -326,7 +329,7 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
             run.world.apply(RouterCommand::UseLevel3 {});
         }
         (0..12).for_each(|_| run.start_any(None));
-        PIPELINES.into_iter().for_each(|it| run.put_pipeline(it));
+        PIPELINES.into_iter().for_each(|pipeline| run.put_pipeline(pipeline));
         (0..300).for_each(|_| run.second(false));
         acknowledged += run.acknowledged;
         run.settle();

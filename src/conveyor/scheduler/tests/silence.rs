@@ -14,7 +14,7 @@ fn silence(world: &mut World, id: &str, seconds: u64) {
 
 /// Every replica of the source has its batches acknowledged, in every pipeline.
 fn flows(world: &World) {
-    for id in world.sidecars.keys().filter(|it| it.contains("orders")) {
+    for id in world.sidecars.keys().filter(|id| id.contains("orders")) {
         for pipeline in world.state().pipelines.keys() {
             assert!(world.path(id, pipeline).is_some(), "{pipeline} at {id}");
         }
@@ -38,7 +38,7 @@ fn changes_nothing(mut world: World, silent: &[&str], resting: &[&str]) {
     world.elect();
     world.run(10, flows);
     let found = rests_on(world.state(), DAILY, LOST_US);
-    assert_eq!(Vec::from_iter(found.iter().map(|it| &**it)), resting);
+    assert_eq!(Vec::from_iter(found.iter().map(|id| &**id)), resting);
     world.run(30, flows);
     assert!(rests_on(world.state(), DAILY, LOST_US).is_empty());
     assert_eq!(world.commands, commands, "{silent:?}");
@@ -109,7 +109,7 @@ fn a_lost_sidecar_gets_no_new_work_and_loses_its_own_for_any_other_cause() {
             world.schedule(None);
             assert!(rests_on(world.state(), DAILY, LOST_US).is_empty(), "{cause}");
             world.run(22, |_| {});
-            let loads = [id, "shop/archive-0"].map(|it| world.load(it));
+            let loads = [id, "shop/archive-0"].map(|sidecar| world.load(sidecar));
             assert_eq!(loads, [0, 2 * usize::from(cause == "replica")], "{id}: {cause}");
         }
     }

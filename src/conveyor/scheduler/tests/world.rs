@@ -125,7 +125,7 @@ impl World {
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_and_tell(&at, command, &mut changes);
         changes.end();
-        self.keys.extend(changes.iter().map(|it| it.key.into_owned()));
+        self.keys.extend(changes.iter().map(|change| change.key.into_owned()));
         response.into_result().is_ok()
     }
 
@@ -234,13 +234,13 @@ impl World {
 
     /// The tables that the cluster shows for a sidecar.
     pub(super) fn shown(&self, id: &str) -> BTreeMap<String, Vec<StageAssignment>> {
-        self.state().assignments(id).map(|it| (String::from(&it.pipeline_id), it.stages.clone())).collect()
+        self.state().assignments(id).map(|table| (String::from(&table.pipeline_id), table.stages.clone())).collect()
     }
 
     /// The sidecars whose heartbeat is due in this second.
     pub(super) fn due(&self) -> Vec<String> {
-        let is_due = |it: &Sidecar| it.phase == self.second % 10 && it.silent_until <= self.second;
-        self.sidecars.iter().filter(|(_, it)| is_due(it)).map(|(id, _)| id.clone()).collect()
+        let is_due = |sidecar: &Sidecar| sidecar.phase == self.second % 10 && sidecar.silent_until <= self.second;
+        self.sidecars.iter().filter(|(_, sidecar)| is_due(sidecar)).map(|(id, _)| id.clone()).collect()
     }
 
     /// A heartbeat, whose answer may be lost. Returns the number of its commands.
@@ -310,7 +310,7 @@ impl World {
                 continue;
             }
             let running = self.sidecars.get_key_value(id);
-            let Some((id, table)) = running.and_then(|(id, it)| Some((id, it.tables.get(pipeline)?))) else {
+            let Some((id, table)) = running.and_then(|(id, sidecar)| Some((id, sidecar.tables.get(pipeline)?))) else {
                 is_acknowledged = false;
                 continue;
             };
@@ -319,7 +319,7 @@ impl World {
                 match &route.target {
                     StageTarget::Local { .. } => passed.push((route.stage_id.as_str(), id.as_str())),
                     StageTarget::Remote { endpoint, .. } => {
-                        let there = self.sidecars.iter().find(|(_, it)| it.endpoint == *endpoint);
+                        let there = self.sidecars.iter().find(|(_, sidecar)| sidecar.endpoint == *endpoint);
                         open.push((there.map_or("", |(id, _)| id), hops + 1));
                     }
                 }

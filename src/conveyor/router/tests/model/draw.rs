@@ -112,11 +112,11 @@ impl Draw {
     }
 
     fn offsets(&mut self) -> BTreeMap<u32, u64> {
-        self.some(3, |it| (it.partition(), it.number())).into_iter().collect()
+        self.some(3, |draw| (draw.partition(), draw.number())).into_iter().collect()
     }
 
     fn by_source(&mut self) -> BTreeMap<String, BTreeMap<u32, u64>> {
-        self.some(2, |it| (it.id(), it.offsets())).into_iter().collect()
+        self.some(2, |draw| (draw.id(), draw.offsets())).into_iter().collect()
     }
 
     fn stage(&mut self) -> StageAssignment {
@@ -132,10 +132,10 @@ impl Draw {
     }
 
     fn sidecar(&mut self) -> RouterCommand {
-        let offered = |it: &mut Self| LocalService {
-            service_name: it.id(),
-            service_type: if it.rarely(3) { String::new() } else { it.word() },
-            local_endpoint: it.endpoint(),
+        let offered = |draw: &mut Self| LocalService {
+            service_name: draw.id(),
+            service_type: if draw.rarely(3) { String::new() } else { draw.word() },
+            local_endpoint: draw.endpoint(),
         };
         RouterCommand::RegisterSidecar {
             sidecar_id: self.id(),
@@ -153,7 +153,7 @@ impl Draw {
             service_type: self.word(),
             endpoint: self.endpoint(),
             service_name: if self.rarely(2) { self.id() } else { String::new() },
-            labels: (self.some(2, |it| (it.id(), it.endpoint())).into_iter()).collect(),
+            labels: (self.some(2, |draw| (draw.id(), draw.endpoint())).into_iter()).collect(),
             group_id: self.rarely(3).then(|| self.id()),
             sidecar_id: (self.theme != 1 && self.rarely(2)).then(|| self.id()),
             lease_ms: self.lease_ms(),
@@ -162,7 +162,7 @@ impl Draw {
 
     fn pipeline(&mut self, model: &Model) -> RouterCommand {
         let pipeline_id = self.id();
-        let version = model.records.pipelines.get(&pipeline_id).map_or(1, |it| it.version);
+        let version = model.records.pipelines.get(&pipeline_id).map_or(1, |pipeline| pipeline.version);
         let config = self.of(&[vec![], vec![0], vec![0xff, 0]]);
         match self.random.below(8) {
             0 | 1 => {
@@ -211,9 +211,9 @@ impl Draw {
                 source_offsets: self.by_source(),
             },
             _ => {
-                let mark = |it: &mut Self| {
-                    let (position, event_time) = (it.number(), it.event_time());
-                    (it.partition(), SourceWatermark { position, event_time })
+                let mark = |draw: &mut Self| {
+                    let (position, event_time) = (draw.number(), draw.event_time());
+                    (draw.partition(), SourceWatermark { position, event_time })
                 };
                 RouterCommand::ReportSource {
                     source_id,
@@ -272,9 +272,9 @@ impl Draw {
             own = vec![self.partition()];
         }
         if self.rarely(3) {
-            let source = |it: &mut Self| {
-                let offsets = it.some(2, |it| (it.of(&own), it.number()));
-                (it.id(), offsets.into_iter().collect())
+            let source = |draw: &mut Self| {
+                let offsets = draw.some(2, |draw| (draw.of(&own), draw.number()));
+                (draw.id(), offsets.into_iter().collect())
             };
             return RouterCommand::CommitGroupOffsets {
                 group_id,
@@ -306,7 +306,7 @@ impl Draw {
             3 | 4 => RouterCommand::UpdateSidecarHeartbeat {
                 sidecar_id: id,
                 timestamp: self.number(),
-                health: (self.some(2, |it| (it.id(), it.health())).into_iter()).collect(),
+                health: (self.some(2, |draw| (draw.id(), draw.health())).into_iter()).collect(),
             },
             5 => RouterCommand::ExpireLeases { sidecars: self.some(3, Self::id), services: self.some(3, Self::id) },
             6 => RouterCommand::DeregisterService { service_id: id },

@@ -10,13 +10,13 @@ fn variants(value: &Value, change: &dyn Fn(&Value) -> Option<Value>) -> Vec<(Str
     let mut all = Vec::new();
     let inner: Vec<(String, &Value)> = match value {
         Value::Array(items) => (0..).map(|nth: u32| nth.to_string()).zip(items).collect(),
-        Value::Object(fields) => fields.iter().map(|(key, it)| (key.clone(), it)).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, field)| (key.clone(), field)).collect(),
         leaf => return Vec::from_iter(change(leaf).map(|new| (String::new(), new))),
     };
     for (key, old) in inner {
         let is_map = ["labels", "health", "assignments", "offsets", "source_offsets"];
         let first = old.as_object().and_then(|map| map.keys().next());
-        let first = first.filter(|it| is_map.contains(&&*key) && it.parse::<u32>().is_err());
+        let first = first.filter(|name| is_map.contains(&&*key) && name.parse::<u32>().is_err());
         let renamed = first.and_then(|name| {
             let new = change(&json!(name))?;
             Some(("/key".to_owned(), json!({ new.as_str()?: old[name] })))
@@ -47,7 +47,7 @@ fn a_command_that_differs_from_the_one_before_in_one_field_follows_the_rules() {
     let samples = samples();
     for (nth, sample) in samples.iter().enumerate().skip(1) {
         let variants = variants(&printed(sample), &other).into_iter();
-        let pairs = variants.flat_map(|(_, it)| [sample.clone(), json::unchecked(it)]);
+        let pairs = variants.flat_map(|(_, variant)| [sample.clone(), json::unchecked(variant)]);
         let steps: Vec<_> = pairs.map(|command| Step::Apply(1000, command)).collect();
         if let Err(why) = run::check_after(&samples[..nth], &steps) {
             panic!("{}, {why}", sample.name());
@@ -61,8 +61,8 @@ fn every_text_of_every_command_is_checked_up_to_its_limit() {
     let odd = ["a\u{1f}", "a\u{7f}", "A ~"].map(String::from);
     for text in lengths.map(|len| "x".repeat(len)).into_iter().chain(odd) {
         for sample in samples().iter().skip(1) {
-            for (path, it) in variants(&printed(sample), &|old| old.as_str().map(|_| json!(text))) {
-                let command = json::unchecked(it);
+            for (path, variant) in variants(&printed(sample), &|old| old.as_str().map(|_| json!(text))) {
+                let command = json::unchecked(variant);
                 let mut found = command.check();
                 if let Err(Rejection::Invalid { why, .. }) = &mut found {
                     why.clear();
@@ -83,7 +83,7 @@ fn lists_are_valid_up_to_their_limits() {
         ("AssignPartitions", "assignments", 4096, json!([])),
         ("ExpireLeases", "sidecars", 1000, Value::Null),
     ] {
-        let sample = samples().into_iter().find(|it| it.name() == name);
+        let sample = samples().into_iter().find(|sample| sample.name() == name);
         let mut whole = printed(&sample.expect("one of each kind"));
         for count in [limit, limit + 1] {
             let ids = (0..count).map(|nth| nth.to_string());
@@ -103,7 +103,7 @@ fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
     let mut refused = Vec::new();
     for sample in samples().iter().skip(1) {
         let variants = variants(&printed(sample), &spaced).into_iter();
-        let errors = variants.filter_map(|(_, it)| json::unchecked(it).validate_names().err());
+        let errors = variants.filter_map(|(_, variant)| json::unchecked(variant).validate_names().err());
         let mut fields: Vec<_> = errors.map(|error| error.field).collect();
         fields.sort();
         refused.extend((!fields.is_empty()).then(|| format!("{} {}", sample.name(), fields.join(" "))));

@@ -61,7 +61,7 @@ impl Model {
             return Err(before.position);
         }
         let event_time = new.event_time.max(before.and_then(|before| before.event_time));
-        let same = |it: Watermark| it.position == new.position && it.event_time == event_time;
+        let same = |mark: Watermark| mark.position == new.position && mark.event_time == event_time;
         if before.is_some_and(same) {
             return Ok(false);
         }
@@ -171,7 +171,7 @@ impl Model {
             let current = (&*group.stage_id).into();
             return Err(Rejection::StageMismatch { current });
         }
-        let joined = !group.members.iter().any(|it| it.service_id == service);
+        let joined = !group.members.iter().any(|member| member.service_id == service);
         if joined {
             let (service_id, partitions) = (service.to_owned(), Vec::new());
             group.members.push(proto::GroupMember { service_id, partitions });
@@ -179,10 +179,10 @@ impl Model {
             group.generation += 1;
             group.revision = self.index;
         }
-        let own = group.members.iter().find(|it| it.service_id == service);
+        let own = group.members.iter().find(|member| member.service_id == service);
         let answer = CommandOutput::GroupJoined {
             generation: group.generation,
-            members: ids(group.members.iter().map(|it| &it.service_id)),
+            members: ids(group.members.iter().map(|member| &member.service_id)),
             partitions: own.expect("joined").partitions.clone(),
         };
         outcome(joined, answer)
@@ -193,7 +193,7 @@ impl Model {
             return false;
         };
         let before = group.members.len();
-        group.members.retain(|it| it.service_id != service);
+        group.members.retain(|member| member.service_id != service);
         let left = group.members.len() < before;
         if left {
             group.generation += 1;
@@ -224,13 +224,13 @@ impl Model {
         }
         let mut taken = BTreeSet::new();
         for (service, partitions) in assignments {
-            if !members.iter().any(|it| it.service_id == *service) {
+            if !members.iter().any(|member| member.service_id == *service) {
                 let id = service.clone();
                 return Err(Rejection::NotMember { id });
             }
             let mut partitions = partitions.clone();
             partitions.sort_unstable();
-            if let Some(twice) = partitions.into_iter().find(|it| !taken.insert(*it)) {
+            if let Some(twice) = partitions.into_iter().find(|partition| !taken.insert(*partition)) {
                 let (kind, id) = ("partition", twice.to_string());
                 return Err(Rejection::Duplicate { kind, id });
             }
@@ -242,8 +242,9 @@ impl Model {
     }
 
     pub(super) fn owner(&self, group: &str, partition: u32) -> Option<Id> {
-        let mut owners = self.records.groups.get(group)?.members.iter().filter(|it| it.partitions.contains(&partition));
-        owners.next().map(|it| (&*it.service_id).into())
+        let mut owners =
+            self.records.groups.get(group)?.members.iter().filter(|member| member.partitions.contains(&partition));
+        owners.next().map(|member| (&*member.service_id).into())
     }
 
     /// Whether a member may commit for a partition.

@@ -65,22 +65,22 @@ fn totals(model: &Model, state: &RouterState) -> Check {
 fn lists(model: &Model, state: &RouterState, after: Option<&str>) -> Check {
     let records = &model.records;
     let groups = records.groups.keys().filter(|id| behind(id, after));
-    let found = state.list_groups(after).map(|it| it.group_id.as_str());
+    let found = state.list_groups(after).map(|group| group.group_id.as_str());
     same("groups", found.collect::<Vec<_>>(), groups.map(String::as_str).collect())?;
     for enabled_only in [false, true] {
         let filter = PipelineFilter { enabled_only, after: after.map(Into::into) };
-        let found = state.list_pipelines(&filter).map(|it| it.pipeline_id.as_str());
+        let found = state.list_pipelines(&filter).map(|pipeline| pipeline.pipeline_id.as_str());
         let all = records.pipelines.iter().filter(|(id, _)| behind(id, after));
-        let all = all.filter(|(_, it)| it.enabled || !enabled_only);
+        let all = all.filter(|(_, pipeline)| pipeline.enabled || !enabled_only);
         same("pipelines", found.collect::<Vec<_>>(), all.map(|(id, _)| id.as_str()).collect())?;
     }
     for namespace in [None, Some(""), Some("b")] {
-        let [namespace, after] = [namespace, after].map(|it| it.map(ToOwned::to_owned));
+        let [namespace, after] = [namespace, after].map(|text| text.map(ToOwned::to_owned));
         let all = records.sidecars.iter().filter(|(id, _)| behind(id, after.as_deref()));
-        let all = all.filter(|(_, it)| namespace.as_ref().is_none_or(|wanted| *wanted == it.namespace));
+        let all = all.filter(|(_, sidecar)| namespace.as_ref().is_none_or(|wanted| *wanted == sidecar.namespace));
         let all = all.map(|(id, _)| id.as_str()).collect();
         let filter = SidecarFilter { namespace, after };
-        let found = state.list_sidecars(&filter).map(|it| it.sidecar_id.as_str());
+        let found = state.list_sidecars(&filter).map(|sidecar| sidecar.sidecar_id.as_str());
         same("sidecars", found.collect::<Vec<_>>(), all)?;
     }
     Ok(())
@@ -108,17 +108,17 @@ fn services(model: &Model, state: &RouterState, id: &str) -> Check {
         if model.index.is_multiple_of(2) {
             filter.after = Some(id.to_owned());
         }
-        let takes = |it: &&proto::ServiceRecord| {
+        let takes = |service: &&proto::ServiceRecord| {
             let is = |wanted: &Option<String>, has: Option<&String>| wanted.is_none() || wanted.as_ref() == has;
-            behind(&it.service_id, filter.after.as_deref())
-                && is(&filter.name, Some(&it.service_name))
-                && is(&filter.service_type, Some(&it.service_type))
-                && is(&filter.group_id, it.group_id.as_ref())
-                && (!filter.healthy_only || it.health == "healthy")
-                && filter.labels.iter().all(|(key, value)| it.labels.get(key) == Some(value))
+            behind(&service.service_id, filter.after.as_deref())
+                && is(&filter.name, Some(&service.service_name))
+                && is(&filter.service_type, Some(&service.service_type))
+                && is(&filter.group_id, service.group_id.as_ref())
+                && (!filter.healthy_only || service.health == "healthy")
+                && filter.labels.iter().all(|(key, value)| service.labels.get(key) == Some(value))
         };
-        let all = model.records.services.values().filter(takes).map(|it| it.service_id.as_str()).collect();
-        let found = state.list_services(&filter).map(|it| it.service_id.as_str());
+        let all = model.records.services.values().filter(takes).map(|service| service.service_id.as_str()).collect();
+        let found = state.list_services(&filter).map(|service| service.service_id.as_str());
         same(&format!("services by {filter:?}"), found.collect::<Vec<_>>(), all)?;
     }
     if let Some(record) = state.services.get(id) {
@@ -157,7 +157,8 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
 }
 
 fn group(model: &Model, state: &RouterState, id: &str) -> Check {
-    let joined = model.records.groups.values().filter(|group| group.members.iter().any(|it| it.service_id == id));
+    let joined =
+        model.records.groups.values().filter(|group| group.members.iter().any(|member| member.service_id == id));
     let joined: Vec<_> = joined.map(|group| group.group_id.as_str()).collect();
     let found = state.groups_of(id).map(|group| group.group_id.as_str());
     same("groups of a service", found.collect(), joined)?;
@@ -165,7 +166,7 @@ fn group(model: &Model, state: &RouterState, id: &str) -> Check {
         same("an owner", state.partition_owner(id, partition).cloned(), model.owner(id, partition))?;
     }
     let all = model.records.group_offsets.iter().filter(|((group, ..), _)| group == id);
-    let all: Vec<_> = all.map(|((_, source, partition), it)| (source.as_str(), *partition, *it)).collect();
+    let all: Vec<_> = all.map(|((_, source, partition), offset)| (source.as_str(), *partition, *offset)).collect();
     for (source, partition, offset) in &all {
         same("a group's offset", state.group_offset(id, source, *partition), Some(*offset))?;
     }
@@ -174,7 +175,7 @@ fn group(model: &Model, state: &RouterState, id: &str) -> Check {
     let after = places[model.index as usize % places.len()];
     for wanted in sources {
         let inside = all.iter().filter(|(source, partition, _)| {
-            wanted.is_none_or(|it| it == *source) && after.is_none_or(|it| (*source, *partition) > it)
+            wanted.is_none_or(|wanted| wanted == *source) && after.is_none_or(|after| (*source, *partition) > after)
         });
         let found = state.group_offsets_after(id, wanted, after);
         let found = found.map(|(key, offset)| (key.source_id.as_str(), key.partition, *offset));
@@ -189,8 +190,8 @@ fn assignments(model: &Model, state: &RouterState, id: &str, after: Option<&str>
     let sidecars: Vec<String> = state.sidecars_of(id).map(Id::to_string).collect();
     same("sidecars of a pipeline", sidecars, model.sidecars_of(id))?;
     let own = records.assignments.keys().filter(|(sidecar, _)| sidecar == id);
-    let own = own.map(|(_, pipeline)| pipeline.as_str()).filter(|it| behind(it, after));
-    let found = state.assignments_after(id, after).map(|it| it.pipeline_id.as_str());
+    let own = own.map(|(_, pipeline)| pipeline.as_str()).filter(|pipeline| behind(pipeline, after));
+    let found = state.assignments_after(id, after).map(|table| table.pipeline_id.as_str());
     same("assignments", found.collect::<Vec<_>>(), own.collect())
 }
 
@@ -207,29 +208,29 @@ fn is_behind_stage(
         &id[..id.find('/').unwrap_or(0)]
     }
     let (sidecars, record) = (&model.records.sidecars, model.records.services.get(service));
-    let bound = record.and_then(|it| sidecars.get(it.sidecar_id.as_ref()?));
-    let namespace = bound.map(|it| it.namespace.as_str()).filter(|it| !it.is_empty());
+    let bound = record.and_then(|record| sidecars.get(record.sidecar_id.as_ref()?));
+    let namespace = bound.map(|sidecar| sidecar.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let namespace = namespace.unwrap_or(prefix(service));
     let is_local = matches!(StageAssignment::from(stage.clone()).target, StageTarget::Local { .. });
     let is_inside = prefix(pipeline).is_empty()
         || ["", prefix(pipeline), prefix(&stage.stage_id)].contains(&namespace)
         || (is_local && sidecars[sidecar].namespace == namespace);
-    is_inside && (stage.stage_id == service || record.is_some_and(|it| it.service_name == stage.stage_id))
+    is_inside && (stage.stage_id == service || record.is_some_and(|record| record.service_name == stage.stage_id))
 }
 
 /// Where a pipeline resumes.
 fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     let records = &model.records;
     let run = records.assignments.iter().filter(|((_, pipeline), _)| pipeline == id);
-    let routes = run.flat_map(|((sidecar, _), it)| it.stages.iter().map(move |stage| (sidecar, stage)));
-    let stages: BTreeSet<&str> = routes.clone().map(|(_, it)| it.stage_id.as_str()).collect();
+    let routes = run.flat_map(|((sidecar, _), table)| table.stages.iter().map(move |stage| (sidecar, stage)));
+    let stages: BTreeSet<&str> = routes.clone().map(|(_, stage)| stage.stage_id.as_str()).collect();
     // A checkpoint outlives its service.
     let ids: BTreeSet<&str> = records.services.keys().chain(records.checkpoints.keys()).map(String::as_str).collect();
     let mut services = ids.clone();
     services
         .retain(|service| routes.clone().any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage)));
     let checkpoints = records.checkpoints.iter().filter(|(id, _)| services.contains(id.as_str()));
-    let named = checkpoints.clone().flat_map(|(_, it)| it.source_offsets.keys().map(String::as_str));
+    let named = checkpoints.clone().flat_map(|(_, checkpoint)| checkpoint.source_offsets.keys().map(String::as_str));
     let sources: BTreeSet<&str> = stages.difference(&ids).chain(&services).copied().chain(named).collect();
     let offsets = records.source_offsets.keys().filter(|(id, _)| sources.contains(id.as_str()));
     let marks = records.watermarks.keys().filter(|(id, _)| sources.contains(id.as_str()));
@@ -238,7 +239,7 @@ fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     same("stages of a pipeline", &found.stages, &stages)?;
     same("services of a pipeline", &found.services, &services)?;
     same("sources of a pipeline", &found.sources, &sources)?;
-    let owners = found.checkpoints.iter().map(|it| it.service_id.as_str());
+    let owners = found.checkpoints.iter().map(|checkpoint| checkpoint.service_id.as_str());
     same("checkpoints of a pipeline", owners.collect::<Vec<_>>(), checkpoints.map(|(id, _)| id.as_str()).collect())?;
     let plain = |key: &crate::router::SourcePartition| (key.source_id.to_string(), key.partition);
     let keys = found.offsets().map(|(key, _)| plain(key));
@@ -251,23 +252,29 @@ fn locations(model: &Model, state: &RouterState, name: &str) -> Check {
     type Found = (LocationKey, Option<String>, String, String, String);
     let mut all = Vec::<Found>::new();
     for (id, sidecar) in &model.records.sidecars {
-        for service in sidecar.services.iter().filter(|it| it.service_name == name) {
+        for service in sidecar.services.iter().filter(|service| service.service_name == name) {
             let (kind, health) = (service.service_type.clone(), service.health.clone());
             let key = LocationKey::Sidecar(id.as_str().into());
             all.push((key, Some(id.clone()), kind, sidecar.endpoint.clone(), health));
         }
     }
-    for (id, it) in model.records.services.iter().filter(|(_, it)| it.service_name == name) {
-        let (kind, health) = (it.service_type.clone(), it.health.clone());
+    for (id, service) in model.records.services.iter().filter(|(_, service)| service.service_name == name) {
+        let (kind, health) = (service.service_type.clone(), service.health.clone());
         let key = LocationKey::Service(id.as_str().into());
-        all.push((key, it.sidecar_id.clone(), kind, it.endpoint.clone(), health));
+        all.push((key, service.sidecar_id.clone(), kind, service.endpoint.clone(), health));
     }
     same("how many places", state.locate(name).len(), all.len())?;
     let last = || Id::from(IDS[model.index as usize / IDS.len() % IDS.len()]);
     for after in [None, Some(LocationKey::Sidecar(last())), Some(LocationKey::Service(last()))] {
-        let found = state.locations_after(name, after.as_ref()).map(|(key, it)| {
-            let sidecar = it.sidecar_id.as_ref().map(Id::to_string);
-            (key, sidecar, it.service_type.to_string(), it.endpoint.to_string(), it.health.to_string())
+        let found = state.locations_after(name, after.as_ref()).map(|(key, location)| {
+            let sidecar = location.sidecar_id.as_ref().map(Id::to_string);
+            (
+                key,
+                sidecar,
+                location.service_type.to_string(),
+                location.endpoint.to_string(),
+                location.health.to_string(),
+            )
         });
         let rest = all.iter().filter(|(key, ..)| after.as_ref().is_none_or(|after| key > after));
         same("places of a name", found.collect::<Vec<_>>(), rest.cloned().collect())?;

@@ -97,12 +97,13 @@ impl Model {
     /// The command of [`StateMachine::due`]: the longest expired first.
     pub(super) fn due(&self, time_us: u64) -> Option<RouterCommand> {
         let ended = |lease: Option<proto::Lease>, id: &str| {
-            let end = lease.filter(|it| self.is_over(Some(it), time_us)).map(|it| end_us(&it));
+            let end = lease.filter(|lease| self.is_over(Some(lease), time_us)).map(|lease| end_us(&lease));
             end.map(|end| (end, id.to_owned()))
         };
-        let free = self.records.services.iter().filter(|(_, it)| it.sidecar_id.is_none());
-        let services: BTreeSet<_> = free.filter_map(|(id, it)| ended(it.lease, id)).collect();
-        let sidecars: BTreeSet<_> = self.records.sidecars.iter().filter_map(|(id, it)| ended(it.lease, id)).collect();
+        let free = self.records.services.iter().filter(|(_, service)| service.sidecar_id.is_none());
+        let services: BTreeSet<_> = free.filter_map(|(id, service)| ended(service.lease, id)).collect();
+        let sidecars: BTreeSet<_> =
+            self.records.sidecars.iter().filter_map(|(id, sidecar)| ended(sidecar.lease, id)).collect();
         let any = !sidecars.is_empty() || !services.is_empty();
         let ids = |ended: BTreeSet<(u64, String)>| ended.into_iter().map(|(_, id)| id).collect();
         any.then(|| RouterCommand::ExpireLeases { sidecars: ids(sidecars), services: ids(services) })
@@ -110,10 +111,10 @@ impl Model {
 
     /// Microseconds until the last moment of the lease that expires next.
     pub(super) fn until_next_deadline(&self) -> u64 {
-        let sidecars = self.records.sidecars.values().map(|it| it.lease);
-        let services = self.records.services.values().map(|it| it.lease);
+        let sidecars = self.records.sidecars.values().map(|sidecar| sidecar.lease);
+        let services = self.records.services.values().map(|service| service.lease);
         let leases = sidecars.chain(services).flatten().filter(|lease| lease.lease_ms > 0);
-        let ends = leases.map(|it| end_us(&it) + self.leaderless_us);
+        let ends = leases.map(|lease| end_us(&lease) + self.leaderless_us);
         ends.filter_map(|end| end.checked_sub(self.time_us)).min().unwrap_or(0)
     }
 
@@ -194,17 +195,17 @@ impl Model {
             group_id: group_id.clone(),
             sidecar_id: sidecar_id.clone(),
             health: "healthy".into(),
-            registered_at_ms: before.map_or(self.time_ms(), |it| it.registered_at_ms),
-            revision: before.map_or(0, |it| it.revision),
+            registered_at_ms: before.map_or(self.time_ms(), |before| before.registered_at_ms),
+            revision: before.map_or(0, |before| before.revision),
             lease: self.lease(*lease_ms),
         };
         // A reset of its health changes the record, but the outcome is `Unchanged`.
-        let same_lease = |it: &proto::ServiceRecord| it.lease.map(|lease| lease.lease_ms) == Some(*lease_ms);
-        let same_but_health = before.is_some_and(|it| {
-            let (health, lease) = (it.health.clone(), it.lease);
-            same_lease(it) && *it == proto::ServiceRecord { health, lease, ..now.clone() }
+        let same_lease = |service: &proto::ServiceRecord| service.lease.map(|lease| lease.lease_ms) == Some(*lease_ms);
+        let same_but_health = before.is_some_and(|before| {
+            let (health, lease) = (before.health.clone(), before.lease);
+            same_lease(before) && *before == proto::ServiceRecord { health, lease, ..now.clone() }
         });
-        if !same_but_health || before.is_some_and(|it| it.health != "healthy") {
+        if !same_but_health || before.is_some_and(|before| before.health != "healthy") {
             now.revision = self.index;
         }
         let answer = CommandOutput::ServiceRegistered {
@@ -263,7 +264,7 @@ impl Model {
                 let current = there.version;
                 // The expected version does not matter if the config is the same.
                 let same = there.config == *config;
-                if !same && expected_version.is_some_and(|it| it != current) {
+                if !same && expected_version.is_some_and(|expected| expected != current) {
                     return Err(Rejection::VersionMismatch { current });
                 }
                 if !same {

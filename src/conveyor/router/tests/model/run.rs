@@ -162,7 +162,7 @@ impl Run {
             if !renewals {
                 expected.retain(|_, (cause, _)| *cause != Cause::Renewal);
             }
-            let found = found.iter().map(|(key, (cause, it))| (key.as_str(), (*cause, it.as_ref())));
+            let found = found.iter().map(|(key, (cause, value))| (key.as_str(), (*cause, value.as_ref())));
             same("what watchers are told", &found.collect(), &expected)?;
         }
         Ok(())
@@ -258,7 +258,7 @@ fn cause(command: &RouterCommand, before: Option<&WatchedValue>, now: Option<&Wa
         return Cause::Renewal;
     }
     let expires = matches!(command, C::ExpireLeases { .. });
-    let named = match now.or(before).and_then(|it| it.value.as_ref()) {
+    let named = match now.or(before).and_then(|watched| watched.value.as_ref()) {
         Some(Value::Location(_)) => false,
         Some(Value::Assignment(_)) => {
             matches!(command, C::AssignPipeline { .. } | C::RevokePipeline { .. })
@@ -266,8 +266,8 @@ fn cause(command: &RouterCommand, before: Option<&WatchedValue>, now: Option<&Wa
         Some(Value::Group(_)) => {
             matches!(command, C::JoinGroup { .. } | C::LeaveGroup { .. } | C::AssignPartitions { .. })
         }
-        Some(Value::Service(it)) => {
-            let goes_along = expires && it.sidecar_id.is_some();
+        Some(Value::Service(record)) => {
+            let goes_along = expires && record.sidecar_id.is_some();
             !goes_along && !matches!(command, C::DeregisterSidecar { .. })
         }
         _ => true,

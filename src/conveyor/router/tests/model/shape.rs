@@ -33,7 +33,7 @@ fn id(field: &str, id: &str) -> Check {
 }
 
 fn each<'a>(field: &str, ids: impl IntoIterator<Item = &'a String>) -> Check {
-    ids.into_iter().try_for_each(|it| id(field, it))
+    ids.into_iter().try_for_each(|value| id(field, value))
 }
 
 fn word(field: &str, word: &str) -> Check {

@@ -35,7 +35,7 @@ impl Model {
         };
         let (own_namespace, own_pod) = id.split_once('/').unwrap_or_default();
         let before = self.records.sidecars.get(id);
-        let registered_at_ms = before.map_or(self.time_ms(), |it| it.registered_at_ms);
+        let registered_at_ms = before.map_or(self.time_ms(), |before| before.registered_at_ms);
         let kept = before.cloned().unwrap_or_default();
         let service = |service: &LocalService| proto::SidecarService {
             service_name: service.service_name.clone(),
@@ -75,11 +75,11 @@ impl Model {
     fn drop_lost(&mut self, id: &str, lost: &BTreeSet<String>) -> (Vec<String>, Vec<String>) {
         use proto::stage_target::Target;
         let is_lost = |stage: &proto::StageAssignment| {
-            let target = stage.target.as_ref().and_then(|it| it.target.as_ref());
+            let target = stage.target.as_ref().and_then(|target| target.target.as_ref());
             matches!(target, Some(Target::Local(local)) if lost.contains(&local.endpoint))
         };
         let own = self.records.assignments.iter().filter(|((sidecar, _), _)| sidecar == id);
-        let own = own.map(|((_, pipeline), it)| (pipeline.clone(), it.stages.iter().any(is_lost)));
+        let own = own.map(|((_, pipeline), table)| (pipeline.clone(), table.stages.iter().any(is_lost)));
         let (dropped, stay): (Vec<_>, Vec<_>) = own.partition(|(_, dropped)| *dropped);
         for (pipeline, _) in &dropped {
             self.unassign(id, pipeline);
@@ -89,7 +89,7 @@ impl Model {
     }
 
     fn bound(&self, sidecar: &str) -> Vec<String> {
-        let bound = self.records.services.iter().filter(|(_, it)| it.sidecar_id.as_deref() == Some(sidecar));
+        let bound = self.records.services.iter().filter(|(_, service)| service.sidecar_id.as_deref() == Some(sidecar));
         bound.map(|(id, _)| id.clone()).collect()
     }
 
@@ -98,12 +98,12 @@ impl Model {
             return Deregistered::default();
         }
         let services = self.bound(id);
-        let groups: BTreeSet<String> = services.iter().flat_map(|it| self.remove_service(it)).collect();
+        let groups: BTreeSet<String> = services.iter().flat_map(|service| self.remove_service(service)).collect();
         let all = std::mem::take(&mut self.records.assignments).into_iter();
         let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = all.partition(|((sidecar, _), _)| sidecar == id);
         self.records.assignments = others;
         let users = self.records.assignments.iter();
-        let users = users.filter(|(_, it)| remote_targets(&it.stages).any(|target| target == id));
+        let users = users.filter(|(_, table)| remote_targets(&table.stages).any(|target| target == id));
         let users = users.map(|((sidecar, pipeline), _)| SidecarPipeline {
             sidecar_id: (&**sidecar).into(),
             pipeline_id: (&**pipeline).into(),
@@ -118,7 +118,7 @@ impl Model {
 
     pub(super) fn heartbeat(&mut self, id: &str, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
         let mut sidecar = self.records.sidecars.get(id).cloned().ok_or_else(|| missing("sidecar", id))?;
-        let renewed = |lease: Option<proto::Lease>| self.lease(lease.map_or(0, |it| it.lease_ms));
+        let renewed = |lease: Option<proto::Lease>| self.lease(lease.map_or(0, |lease| lease.lease_ms));
         let news = |name: &str, is: &str| health.get(name).filter(|word| **word != is);
         (sidecar.lease, sidecar.timestamp) = (renewed(sidecar.lease), timestamp);
         for service in &mut sidecar.services {
@@ -188,14 +188,14 @@ impl Model {
         let (mut gone_sidecars, mut gone_services) = (Vec::new(), Vec::new());
         for id in sorted(sidecars) {
             let record = self.records.sidecars.get(&id);
-            if record.is_some_and(|it| self.is_over(it.lease.as_ref(), self.time_us)) {
+            if record.is_some_and(|sidecar| self.is_over(sidecar.lease.as_ref(), self.time_us)) {
                 gone_services.extend(self.remove_sidecar(&id).services);
                 gone_sidecars.push(Id::from(id));
             }
         }
         for id in sorted(services) {
-            let free = self.records.services.get(&id).filter(|it| it.sidecar_id.is_none());
-            if free.is_some_and(|it| self.is_over(it.lease.as_ref(), self.time_us)) {
+            let free = self.records.services.get(&id).filter(|service| service.sidecar_id.is_none());
+            if free.is_some_and(|service| self.is_over(service.lease.as_ref(), self.time_us)) {
                 self.remove_service(&id);
                 gone_services.push(Id::from(id));
             }
