@@ -11,7 +11,7 @@ const USED: &str = "conveyor_raft_state_limit_used_ratio";
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The warning begins at this share of a limit.
 const WARN_AT: f64 = 0.8;
-/// It ends below this share, so that a state which hovers at the threshold is not reported again and again.
+/// The warning ends below this share, so that a state which hovers at the threshold is not reported again and again.
 const CLEAR_BELOW: f64 = 0.75;
 
 /// A limit of the state.

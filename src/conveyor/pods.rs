@@ -12,7 +12,7 @@
 
 const RANDOM_LEN: usize = 5;
 const PREFIX_LEN: usize = 58;
-/// It has no vowels, so a word at the end of a name is not taken for a random part.
+/// The alphabet of random parts has no vowels, so a word at the end of a name is not taken for such a part.
 const RANDOM: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// A template's hash is a 32-bit number, with these characters for its decimal digits.
 const HASH: &[u8] = b"456789bcdf";

@@ -126,7 +126,7 @@ impl Lists {
         let time = deadline.map_or(Duration::MAX, |deadline| deadline - arrival.into_std());
         let mut permit = Arc::clone(&self.threads).acquire_owned().await.ok();
         if arrival.elapsed() > self.longest_wait(time) {
-            // It gets the permit back unless another list waits.
+            // This list gets the permit back unless another list waits.
             drop(permit);
             permit = Arc::clone(&self.threads).try_acquire_owned().ok();
         }

@@ -8,7 +8,7 @@ use crate::types::Micros;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
     Lately,
-    /// It has missed a heartbeat. It is a target only of the stages that no other sidecar can take.
+    /// The sidecar has missed a heartbeat. It is a target only of the stages that no other sidecar can take.
     Overdue,
     Lost,
 }

@@ -108,7 +108,7 @@ struct Users {
 /// What the scheduler has decided.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// These must be applied in order, or be reported as [failed](Scheduler::failed), before the next plan.
+    /// The commands must be applied in order, or be reported as [failed](Scheduler::failed), before the next plan.
     pub(super) commands: Vec<RouterCommand>,
     /// The pipelines that were considered.
     pub(super) pipelines: Vec<Id>,

@@ -254,7 +254,7 @@ impl HeartbeatStream {
         if let Some(said) = unreported.filter(|said| Some(*said) != known) {
             let update =
                 RouterCommand::UpdateServiceHealth { service_id: id.to_owned(), health: said.as_str().to_owned() };
-            // It may have been removed since; the next heartbeat tells.
+            // The service may have been removed since; the next heartbeat tells.
             let _ = self.calls.propose(update, deadline).await?;
         }
         Ok(answer(Some(lease_ms), commands))

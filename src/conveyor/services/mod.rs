@@ -127,8 +127,8 @@ impl Services {
     /// The services for a tonic server. They check no identities: every program that reaches the server may call them.
     /// Needs a tokio runtime; the leader's assignments end once the routes are dropped.
     ///
-    /// They lack health, backups, the fast path and what the program's commands call. To have those beside your own
-    /// services, use [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) instead.
+    /// The routes lack health, backups, the fast path and what the program's commands call. To have those beside your
+    /// own services, use [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) instead.
     pub fn routes(self) -> Routes {
         let intake = Intake::new(self.node.clone());
         self.add_to((Routes::default(), &mut DirectMethods::default()), intake, None, Ok)

@@ -270,7 +270,7 @@ impl Known {
                     let group = state.groups.get(&*id);
                     let now: Vec<Id> = group.into_iter().flat_map(|group| group.members.keys()).cloned().collect();
                     members.extend(now.iter().cloned());
-                    // Those that have left it.
+                    // The earlier members include those that have left the group.
                     let before = self.groups.insert(id.into_owned(), now);
                     members.extend(before.unwrap_or_default());
                 }

@@ -96,7 +96,7 @@ impl ExpirySearch {
                 self.note(deadline, is_service, &id);
             }
         }
-        // They are noted until they are removed.
+        // Expired leases stay noted until they are removed.
         self.noted.extend(expired.iter().cloned());
         expired
     }

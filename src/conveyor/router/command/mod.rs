@@ -41,7 +41,7 @@ pub enum RouterCommand {
         service_type: String,
         /// The address of the service.
         endpoint: String,
-        /// Its name; empty stands for its id.
+        /// The service's name; empty stands for its id.
         #[serde(skip_serializing_if = "String::is_empty")]
         service_name: String,
         /// Labels.
@@ -77,7 +77,7 @@ pub enum RouterCommand {
     CreatePipeline {
         /// The pipeline's id.
         pipeline_id: String,
-        /// Its name; empty stands for its id.
+        /// The pipeline's name; empty stands for its id.
         #[serde(skip_serializing_if = "String::is_empty")]
         name: String,
         /// Opaque bytes.
@@ -200,10 +200,10 @@ pub enum RouterCommand {
         endpoint: String,
         /// The services that it offers.
         services: Vec<LocalService>,
-        /// Its pod; empty is taken from the id.
+        /// The sidecar's pod; empty is taken from the id.
         #[serde(skip_serializing_if = "String::is_empty")]
         pod_name: String,
-        /// Its namespace; empty is taken from the id.
+        /// The sidecar's namespace; empty is taken from the id.
         #[serde(skip_serializing_if = "String::is_empty")]
         namespace: String,
         /// Milliseconds without a heartbeat until it expires; 0 never.
@@ -401,7 +401,7 @@ pub enum RouterCommand {
     RenewService {
         /// The service.
         service_id: String,
-        /// Its new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
+        /// The service's new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
         #[serde(skip_serializing_if = "Option::is_none")]
         health: Option<String>,
     },
@@ -416,7 +416,7 @@ pub enum RouterCommand {
         /// The registration that is renewed, or `None` for any.
         #[serde(skip_serializing_if = "Option::is_none")]
         registration_id: Option<String>,
-        /// Its new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
+        /// The service's new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
         #[serde(skip_serializing_if = "Option::is_none")]
         health: Option<String>,
         /// The revocations that were sent to the service before it asked for this renewal: the active time of each, by
@@ -472,10 +472,10 @@ pub struct SourceWatermark {
 pub struct LocalService {
     /// The name of the service.
     pub service_name: String,
-    /// Its type; empty is "unknown".
+    /// The service's type; empty is "unknown".
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service_type: String,
-    /// Its address for the sidecar.
+    /// The address at which the sidecar reaches the service.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_endpoint: String,
 }

@@ -81,15 +81,15 @@ pub struct Runner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RunnerState {
-    /// It has a table. Routes follow once it has received it.
+    /// The sidecar has a table. Routes follow once it has received it.
     Joining,
-    /// Routes lead to it.
+    /// Routes lead to the sidecar.
     Active,
-    /// Routes lead to it until its replacement has received its table.
+    /// Routes lead to the sidecar until its replacement has received its table.
     Replaced,
-    /// It keeps its table until the entries have received their new routes.
+    /// The sidecar keeps its table until the entries have received their new routes.
     Leaving,
-    /// It has no table. Until all sidecars know that, it must not be given other stages.
+    /// The sidecar has no table. Until all sidecars know that, it must not be given other stages.
     Revoked,
 }
 

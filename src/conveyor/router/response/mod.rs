@@ -69,12 +69,12 @@ impl RouterResponse {
 /// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It changed the state.
+    /// The command changed the state.
     Applied(CommandOutput),
-    /// The state was already as it asks. It may have renewed a lease, or reset the health of a service that
+    /// The state was already as the command asks. It may have renewed a lease, or reset the health of a service that
     /// was registered again with the same fields.
     Unchanged(CommandOutput),
-    /// The router rejected it, and nothing changed.
+    /// The router rejected the command, and nothing changed.
     Rejected(Rejection),
 }
 
@@ -341,7 +341,7 @@ pub enum Rejection {
     /// The group has members, whose commits would undo the command.
     #[error("the group has {members} members: stop them first, or wait until their leases have expired")]
     GroupInUse {
-        /// Their number.
+        /// The number of the group's members.
         members: u64,
     },
 }

@@ -134,12 +134,12 @@ impl Lease {
 /// The health of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// It works.
+    /// The service works.
     #[default]
     Healthy,
-    /// It works with restrictions.
+    /// The service works with restrictions.
     Degraded,
-    /// It does not work.
+    /// The service does not work.
     Unhealthy,
     /// The health is not known.
     Unknown,
@@ -213,7 +213,7 @@ pub struct ServiceState {
     pub registered_at_ms: u64,
     /// Index of the last change.
     pub revision: LogIndex,
-    /// Its lease; not used while it is bound to a sidecar.
+    /// The service's lease; not used while the service is bound to a sidecar.
     #[serde(flatten)]
     pub lease: Lease,
 }

@@ -203,7 +203,7 @@ fn a_sidecar_with_two_sources_gets_the_stages_of_both_or_no_table() {
     world.run(25, |_| {});
     assert_eq!(world.path("refunds", DAILY), Some(vec!["archive", "refunds"]));
     assert_eq!(world.path("both", DAILY), Some(vec!["both", "mask", "archive", "both"]));
-    // It stays the only replica of one source, and leaves the other.
+    // The drained sidecar stays the only replica of one source, and leaves the other.
     let (sidecar_id, undo) = ("both".to_owned(), false);
     world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
     world.sidecars.remove("refunds");

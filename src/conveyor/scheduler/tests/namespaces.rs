@@ -91,7 +91,7 @@ fn a_stage_placed_across_namespaces_stays_there_until_its_own_offers_a_match() {
         world.run(30, |world| assert_eq!(sink(world, source), Some("dev/a")));
         assert_eq!(world.state().sidecars_of("prod/new").count(), 0);
 
-        // It outlasts its pod, a pause, an election and an update that gives it another id.
+        // The stage's place outlasts its pod, a pause, an election and an update that gives it another id.
         world.sidecars.remove("dev/a");
         world.apply(RouterCommand::deregister_sidecar("dev/a"));
         world.run(40, |_| {});

@@ -22,15 +22,15 @@ pub(super) const LOST_US: Micros = 30_000_000;
 pub(super) struct Sidecar {
     pub(super) tables: BTreeMap<String, Vec<StageAssignment>>,
     pub(super) endpoint: String,
-    /// It runs, but does not reach the routers before this second.
+    /// The sidecar runs, but does not reach the routers before this second.
     pub(super) silent_until: u64,
-    /// It was lost, and has had no answer since.
+    /// The sidecar was lost, and has had no answer since.
     pub(super) is_stale: bool,
     /// The second within each ten at which it sends its heartbeat.
     phase: u64,
     /// The number of answers in a row that were lost.
     pub(super) missed: u32,
-    /// It sets deadlines, so it can miss an answer and keep its connection.
+    /// The sidecar sets deadlines, so it can miss an answer and keep its connection.
     pub(super) has_deadline: bool,
     /// The number of its connection. It goes through the three nodes in turn.
     pub(super) connection: u64,
@@ -50,7 +50,7 @@ pub(super) struct World {
     keys: Vec<String>,
     term: u64,
     pub(super) second: u64,
-    /// Those that run.
+    /// The sidecars that run.
     pub(super) sidecars: BTreeMap<String, Sidecar>,
     /// The scheduler's commands so far: their number and their bytes.
     pub(super) commands: usize,

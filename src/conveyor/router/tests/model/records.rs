@@ -56,7 +56,7 @@ fn lease(lease: Lease) -> Option<proto::Lease> {
 }
 
 impl Records {
-    /// Those of the router.
+    /// The records of the router's state.
     pub(super) fn of(state: &RouterState) -> Self {
         let checkpoints = &state.checkpoints;
         let assignments = state.sidecars.iter().flat_map(|(sidecar, record)| {
