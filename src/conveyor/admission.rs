@@ -11,6 +11,7 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
     let Some(sidecar) = state.sidecars.get(id) else {
         return commands;
     };
+
     let mut others = state.sidecars_at(&sidecar.endpoint);
     others.retain(|other| **other != id);
     if !state.coordination.uses_level3 {
@@ -26,6 +27,7 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
     {
         commands.push(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: false });
     }
+
     if state.coordination.draining.contains_key(id) {
         commands.push(RouterCommand::DrainSidecar { sidecar_id: id.into(), undo: true });
     }

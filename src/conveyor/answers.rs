@@ -92,6 +92,7 @@ impl Answers {
             changes.clear();
         }
         self.unproved.extend(changes.into_iter().map(|id| (id, REPEATED)));
+
         let mut named: BTreeSet<Id> = self.unproved.keys().cloned().collect();
         self.unproved.retain(|_, left| {
             *left -= 1;
@@ -121,6 +122,7 @@ impl Answers {
         if std::mem::replace(&mut self.revisions, revisions) == revisions {
             return Vec::new();
         }
+
         // The clone shares its memory with the state.
         let before = std::mem::replace(&mut self.tables, sidecar.assignments.clone());
         for id in sidecar.assignments.keys() {
@@ -131,6 +133,7 @@ impl Answers {
         if !state.coordination.uses_level3 {
             self.earlier.extend(self.tables.keys().cloned());
         }
+
         let revoked = before.keys().filter(|id| !self.tables.contains_key(*id));
         let assigned = self.tables.iter();
         let assigned = assigned.filter(|(id, now)| before.get(*id).is_none_or(|earlier| earlier.stages != now.stages));

@@ -91,6 +91,7 @@ pub(super) async fn watch_limits(node: RaftNode) {
     let gauges = LIMITS.map(|limit| gauge!(USED, &labels.with(&[("section", limit.section)])));
     let mut warnings = Warnings::default();
     let mut seen_index = 0;
+
     loop {
         tokio::time::sleep(INTERVAL).await;
         if node.applied_index() == seen_index {
@@ -103,6 +104,7 @@ pub(super) async fn watch_limits(node: RaftNode) {
         if node.stale() == Some(Stale::Stopped) {
             return;
         }
+
         seen_index = state.id.index;
         for (limit, gauge) in LIMITS.iter().zip(&gauges) {
             gauge.set(limit.share(&state.view));

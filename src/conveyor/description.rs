@@ -95,6 +95,7 @@ pub(super) fn stages(config: &PipelineConfig) -> Vec<PlacedStage> {
         0 | 1 => Vec::new(),
         _ => sources.iter().map(|source| (&source.id, reached(config, &source.id))).collect(),
     };
+
     let placed = |stage: &Stage| {
         let feeding = reach.iter().filter(|(_, reached)| reached.contains(&*stage.id));
         let fed_by: Vec<Id> = feeding.map(|(source, _)| source.as_str().into()).collect();
@@ -107,6 +108,7 @@ pub(super) fn stages(config: &PipelineConfig) -> Vec<PlacedStage> {
         }
     };
     let mut stages: Vec<_> = config.stages.iter().map(placed).collect();
+
     let is_root = |stage: &Stage| edges(config).all(|(_, to)| to != stage.id);
     if sources.is_empty()
         && let Some(root) = config.stages.iter().position(is_root)

@@ -69,17 +69,20 @@ impl EdgeBuilder {
             let taken = conveyor_services(true);
             self.hosted.check(|name| taken.iter().any(|service| service == name))?;
         }
+
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]
         let reflection = reflection
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
+
         let intake = Intake::new(node.clone());
         let node = node.untyped();
         let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
         let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
         self.add_conveyor(&intake, &mut prepared)?;
+
         let router = Arc::new(RouterService::new(
             intake,
             prepared.roles.clone(),
@@ -91,6 +94,7 @@ impl EdgeBuilder {
         prepared.direct.add(Role::Writer, path, &router, |service, request| service.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
+
         Ok(prepared.start())
     }
 
@@ -103,6 +107,7 @@ impl EdgeBuilder {
             .max_watches(limits.max_watches)
             .pod_ordinals(self.operator_pods)
             .overload(&to.overload);
+
         let roles = to.roles.clone();
         let operator =
             move |request: tonic::Request<()>| roles.require_operator(&request, "BackupService").map(|_| request);
@@ -114,6 +119,7 @@ impl EdgeBuilder {
             let routes = services.add_backups(Routes::default(), backup, operator.clone());
             to.listen(backup_port(listener)?, routes, Default::default());
         }
+
         let mut routes = std::mem::take(&mut to.routes);
         if let Some(backup) = to.backup.clone() {
             routes = services.add_backups(routes, backup, operator);
@@ -189,6 +195,7 @@ mod tests {
         let builder = || EdgeBuilder::new(EdgeOptions::new(plain()));
         let bind = || tokio::net::TcpListener::bind("127.0.0.1:0");
         let edge = builder().serve(node.clone(), bind().await.expect("a port")).expect("an edge");
+
         for path in [
             "/conveyor.raft.v1.Router/Propose",
             "/conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",

@@ -64,9 +64,11 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
     if node.committed_level() < 2 {
         await_level2(node).await?;
     }
+
     let mut input = Input::new(node, &["/sidecars/", "/services/", "/pipelines/", "/groups/"])?;
     let mut scheduler = Scheduler::new(&*node.state().await, options.lost_us(), options.assign_partitions);
     let mut report = Report::new(node.labels());
+
     loop {
         let (state, changed) = input.next().await?;
         match changed {
@@ -76,6 +78,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
                 report.lost_sidecars(scheduler.lost());
             }
         }
+
         let mut plan = Plan::default();
         let mut since = Instant::now();
         while scheduler.consider(&state, &mut plan) {
@@ -84,6 +87,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
                 since = Instant::now();
             }
         }
+
         let mut plan = scheduler.plan(&state, plan);
         plan.commands.extend(input.noop(&state, scheduler.next_loss()));
         let batches = batches(&state, std::mem::take(&mut plan.commands));
@@ -92,6 +96,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
         for batch in batches {
             failed.extend(propose(node, batch).await);
         }
+
         if !failed.is_empty() || !plan.pipelines.is_empty() {
             let state = node.state().await;
             failed.into_iter().for_each(|command| scheduler.failed(&state, command));
@@ -181,6 +186,7 @@ pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<
             }
             _ => 0,
         };
+
         match batches.last_mut().filter(|_| tables <= room) {
             Some(batch) => batch.push(command),
             None => {
@@ -200,6 +206,7 @@ async fn propose(node: &RaftNode, commands: Vec<RouterCommand>) -> Vec<RouterCom
     for command in commands {
         waiting.push((submit(node, &command).await, command));
     }
+
     for (submitted, command) in waiting {
         let why = match async { submitted?.await }.await.map(|response| response.outcome) {
             Ok(Outcome::Rejected(rejection)) => rejection.to_string(),

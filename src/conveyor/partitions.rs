@@ -34,6 +34,7 @@ pub(super) fn spread(
     if members == 0 {
         return BTreeMap::new();
     }
+
     let share = partitions.len() / members;
     let mut larger = partitions.len() % members;
     let mut assigned = BTreeMap::new();
@@ -51,6 +52,7 @@ pub(super) fn spread(
         }
         assigned.insert(String::from(member), kept);
     }
+
     let mut free: VecDeque<u32> = free.into_iter().collect();
     for own in assigned.values_mut() {
         let missing = share.saturating_sub(own.len());
@@ -104,6 +106,7 @@ mod tests {
                 let all: Vec<_> = all.iter().map(|(nth, id)| (id.as_str(), had(*nth))).collect();
                 let partitions: BTreeSet<u32> = (0..count).collect();
                 let assigned = spread(&group(&all), &partitions, |_| false);
+
                 let owned: Vec<u32> = assigned.values().flatten().copied().collect();
                 assert_eq!(owned.len(), partitions.len());
                 assert_eq!(owned.into_iter().collect::<BTreeSet<_>>(), partitions);

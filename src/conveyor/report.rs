@@ -52,6 +52,7 @@ impl Report {
         describe_gauge!(WAITING, "1 while a stage waits for a sidecar");
         describe_gauge!(LOST, "registered sidecars whose heartbeats have ended");
         describe_counter!(MOVES, "times that stages moved to another sidecar");
+
         let [unplaced, outdated, silent, lost] =
             [UNPLACED, OUTDATED, SILENT, LOST].map(|name| gauge!(name, &node.with(&[])));
         Self {
@@ -79,6 +80,7 @@ impl Report {
         for id in &plan.pipelines {
             self.log_kept(state, id);
             self.note_silent(state, id, lost_us);
+
             let enabled = state.pipelines.get(id).filter(|pipeline| pipeline.enabled && !is_run_by_host(pipeline));
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
@@ -89,9 +91,11 @@ impl Report {
             if self.behind.get(id) == behind.as_ref() {
                 continue;
             }
+
             if let Some(before) = self.behind.remove(id) {
                 self.count(id, &before, -1.0);
             }
+
             let node = self.node.node;
             match (behind, enabled) {
                 (Some(behind), _) => {
@@ -131,11 +135,13 @@ impl Report {
     fn log_kept(&mut self, state: &RouterState, id: &Id) {
         let node = self.node.node;
         let before = self.kept.remove(id).unwrap_or_default();
+
         for stage in state.placement(id).iter().flat_map(|placement| &placement.stages) {
             let Selector { name, kept } = Selector::parse(&stage.service);
             if kept.is_empty() {
                 continue;
             }
+
             if !before.contains(&stage.service) {
                 tracing::warn!(node, pipeline = ?id, stage = ?stage.stage_id, service = name, namespaces = ?kept,
                     "an earlier release placed this stage in another namespace. It keeps that namespace and its \
@@ -143,6 +149,7 @@ impl Report {
             }
             self.kept.entry(id.clone()).or_default().push(stage.service.clone());
         }
+
         if !before.is_empty() && !self.kept.contains_key(id) {
             tracing::info!(node, pipeline = ?id, "the pipeline no longer keeps a stage in another namespace");
         }

@@ -125,9 +125,11 @@ impl ToldGroup {
                 [before.held, revoked].concat()
             }
         };
+
         lost.retain(|partition| self.held.binary_search(partition).is_err());
         lost.sort_unstable();
         lost.dedup();
+
         let assign = Command::Assign(AssignPartitions {
             group_id: (&group.group_id).into(),
             partitions: self.held.clone(),

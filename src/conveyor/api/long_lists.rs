@@ -283,6 +283,7 @@ mod tests {
         let within = |count| Some(tokio::time::Instant::now().into_std() + minutes(count));
         let _first = lists.thread(within(1)).await.expect("no other list waits");
         let second = lists.thread(None).await.expect("a free thread");
+
         let take = async |deadline| lists.thread(deadline).await.is_ok();
         let (late, in_time, patient, last, ()) = tokio::join!(
             biased;

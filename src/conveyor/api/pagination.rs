@@ -129,12 +129,14 @@ impl<'e> Page<'e> {
         if self.more {
             return filled;
         }
+
         for (place, record) in records {
             let together = self.last.as_ref() == Some(&place);
             if !together && (self.left == 0 || self.bytes >= PAGE_BYTES) {
                 self.more = true;
                 break;
             }
+
             let bytes = record.encoded_len();
             if !self.effort.copy(bytes) {
                 break;
@@ -144,6 +146,7 @@ impl<'e> Page<'e> {
             self.last = Some(place);
             filled.push(record);
         }
+
         filled
     }
 
@@ -257,19 +260,23 @@ mod tests {
             })
             .collect();
         let gone = |index| pinned.state(index, state(999)).is_err();
+
         // The least recently used state is dropped.
         assert!(!gone(1));
         pinned.keep(state(100));
         assert!(gone(2) && !gone(1) && !gone(3) && !gone(100));
         assert!(!gone(999), "that of now needs no keeping");
+
         tokio::time::sleep(PIN_TTL / 2).await;
         assert!(!gone(1));
         tokio::time::sleep(PIN_TTL / 2 + Duration::from_secs(1)).await;
         assert!(gone(3) && !gone(1));
+
         // Expired states are removed without another request.
         tokio::time::sleep(PIN_TTL * 2).await;
         assert!(weak.iter().all(|state| state.strong_count() == 0));
         assert!(!pinned.lock().swept);
+
         // The task starts again with the next state.
         let next = state(200);
         let weak = Arc::downgrade(&next);
@@ -295,6 +302,7 @@ mod tests {
             let filled = page.fill(records(count, source)).len();
             (filled, page.more)
         };
+
         assert_eq!(fill(4, 9, "s"), (6, true));
         assert_eq!(fill(6, 6, "s"), (6, false));
         assert_eq!(fill(0, 500, "s"), (102, true));
@@ -314,9 +322,11 @@ mod tests {
             let token = token.to_owned();
             Some(PageRequest { size, token })
         };
+
         request.page = with(&given, 5);
         let decoded = token(&mut request).expect("its own").expect("a token");
         assert_eq!((decoded.index, decoded.after), (7, Some(Position::id("a"))));
+
         let refused = |status: Status| status.code() == Code::InvalidArgument;
         request.service_name = None;
         assert!(token(&mut request).is_err_and(refused));

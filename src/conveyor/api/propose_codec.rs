@@ -175,10 +175,12 @@ mod tests {
     fn damaged_items_are_decoded_as_by_prost() {
         let message = ProposeStreamRequest { items: items() }.encode_to_vec();
         let (mut read_all, mut refused) = (0, 0);
+
         for (at, bit) in (0..400).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut damaged = message.clone();
             damaged[at] ^= 1 << bit;
             let expected = ProposeStreamRequest::decode(&damaged[..]);
+
             match (read(&damaged, 400), expected) {
                 (Ok(items), Ok(expected)) => {
                     read_all += 1;
@@ -194,6 +196,7 @@ mod tests {
                 (read, expected) => panic!("byte {at}, bit {bit}: {read:?}, {expected:?}"),
             }
         }
+
         assert!(read_all > 100 && refused > 100, "{read_all}, {refused}");
     }
 
@@ -209,9 +212,11 @@ mod tests {
             let outcome = Some(Detail::Response(applied));
             expected.push((id, ProposeOutcome { outcome }));
         }
+
         let overloaded = Detail::Overloaded(crate::proto::Overloaded { budget: "b".repeat(200), ..Default::default() });
         let refused = ProposeOutcome { outcome: Some(overloaded) };
         FieldWriter(&mut answers).message(ENTRIES, |item| write_outcome(item, 7, refused.clone()));
+
         let read = ProposeStreamResponse::decode(&answers[..]).expect("prost reads it");
         expected.push((7, refused));
         let expected = expected.into_iter().map(|(id, outcome)| ItemOutcome { id, outcome: Some(outcome) });

@@ -47,6 +47,7 @@ pub(super) fn state_parts(state: &Arc<Applied<RouterState>>, mut send: impl FnMu
         || StatePart { index: state.id.index, term: state.id.term, time_ms: state.time_us / 1000, records: Vec::new() };
     let mut part = empty();
     let mut bytes = 0;
+
     for (_, _, records) in state.view.sections() {
         for record in records {
             bytes += record.encoded_len();
@@ -59,6 +60,7 @@ pub(super) fn state_parts(state: &Arc<Applied<RouterState>>, mut send: impl FnMu
             }
         }
     }
+
     // An empty state is one empty part, which has its index.
     let _ = send(part);
 }
@@ -270,11 +272,13 @@ impl List for proto::GetPipelineCheckpointsRequest {
         if !page.effort.covers(state.sidecars_of(&self.pipeline_id)) {
             return Self::Answer::default();
         }
+
         let found = state.pipeline_checkpoints(&self.pipeline_id);
         let after = page.after().cloned();
         let is_behind = |place: &Position| after.as_ref().is_none_or(|after| place > after);
         let in_section =
             |section, key: &SourcePartition| Position { section, ..Position::number(&key.source_id, key.partition) };
+
         // The data of earlier pages' checkpoints is not copied.
         let checkpoints = page
             .effort
@@ -286,6 +290,7 @@ impl List for proto::GetPipelineCheckpointsRequest {
         let offsets = offsets.map(|(key, offset)| (in_section(1, key), (key, offset).into()));
         let watermarks = page.effort.visit(found.watermarks());
         let watermarks = watermarks.map(|(key, watermark)| (in_section(2, key), (key, watermark).into()));
+
         proto::GetPipelineCheckpointsResponse {
             checkpoints: page.fill(checkpoints),
             source_offsets: page.fill(offsets.filter(|(place, _)| is_behind(place))),

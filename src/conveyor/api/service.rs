@@ -110,6 +110,7 @@ impl RouterService {
         let asked = deadline::asked(&request);
         let mut request = request.into_inner();
         let token = pagination::token(&mut request)?;
+
         let state = match &token {
             None => read.read(&self.node).await?,
             Some(token) => {
@@ -117,6 +118,7 @@ impl RouterService {
                 self.pinned.state(token.index, newest)?
             }
         };
+
         let wanted_page = request.page().take();
         let listed = Arc::clone(&state);
         let answered = self.lists.answer(asked, move |effort| {
@@ -127,6 +129,7 @@ impl RouterService {
             answer
         });
         let mut response = answered.await?;
+
         if !response.get_mut().next_page_token().is_empty() {
             self.pinned.keep(state);
         }
@@ -162,6 +165,7 @@ impl RouterService {
         let mut proposals = Proposals::new(self.node.untyped(), deadline.proposer());
         let mut window = self.streams.window.join();
         let mut items = (0..count as u32).zip(request.commands);
+
         while items.len() + proposals.in_flight().count > 0 {
             let room = window.reserve(proposals.in_flight().count, items.len());
             for (item, message) in items.by_ref().take(room) {
@@ -185,6 +189,7 @@ impl RouterService {
                     }
                 }
             }
+
             if room == 0 {
                 let finished = proposals.finish(|(item, line), outcome| {
                     let result = audit::settled(line, outcome);
@@ -193,6 +198,7 @@ impl RouterService {
                 let _ = tokio::time::timeout(BACKLOG_TIME, finished).await;
             }
         }
+
         // The last answers enlarge the window too.
         window.note(0);
         Ok(outcomes)
@@ -227,14 +233,17 @@ impl Router for RouterService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
+
         let origin = Origin::of(&request);
         let request = request.into_inner();
         let at = in_session(request.session).map_err(CommandError::status)?;
         let command = command(&self.node, role, &origin, request.command).await.map_err(CommandError::status)?;
+
         let options = options(deadline, request.forward);
         let mut audit = audit::begin(&origin, &command);
         let proposer = deadline.proposer();
         let proposed = propose::propose_one(&self.intake, proposer, at, &command, options).await;
+
         let response = proposed.map_err(|error| self.failure(error, deadline));
         audit::settle(audit.as_deref_mut(), &response);
         answer(response?).map(Response::new).map_err(|refusal| rejected(&refusal))
@@ -249,6 +258,7 @@ impl Router for RouterService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
+
         let origin = Origin::of(&request);
         let request = request.into_inner();
         let count = request.commands.len();
@@ -256,6 +266,7 @@ impl Router for RouterService {
             let why = format!("are {count}, at most {MAX_BATCH} fit in a batch");
             return Err(invalid("commands", why));
         }
+
         let outcomes = self.propose_all(role, &origin, request, deadline).await.map_err(CommandError::status)?;
         Ok(Response::new(ProposeBatchResponse { outcomes }))
     }
@@ -300,10 +311,12 @@ impl Router for RouterService {
             consistency: request.get_ref().consistency,
         };
         let wanted = Wanted::of(&request, Some(options));
+
         let Ok(permit) = Arc::clone(&self.states).try_acquire_owned() else {
             return Err(overloaded("the count of states being sent", 1000));
         };
         let state = wanted.read(&self.node).await?;
+
         let (send, receive) = mpsc::channel(AHEAD);
         let node = self.node.clone();
         let runtime = tokio::runtime::Handle::current();
@@ -320,6 +333,7 @@ impl Router for RouterService {
             });
             drop(permit);
         });
+
         Ok(founding::response(ReceiverStream::new(receive), self.node.founding()))
     }
 

@@ -30,6 +30,7 @@ impl RouterState {
         let mut sum = 0_u128;
         let hasher = &mut RecordHasher::default();
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
+
         for service in self.services.values() {
             add(hasher.service(service));
         }
@@ -44,6 +45,7 @@ impl RouterState {
                 add(hasher.location(name, sidecar));
             }
         }
+
         for pipeline in self.pipelines.values() {
             add(hasher.pipeline(pipeline));
         }
@@ -53,6 +55,7 @@ impl RouterState {
                 add(hasher.member(&group.group_id, member, partitions));
             }
         }
+
         for (key, value) in self.checkpoints.source_offsets.iter() {
             let key = hasher.source_offset(&key.source_id, key.partition);
             add(key.offset(*value));
@@ -68,6 +71,7 @@ impl RouterState {
         for checkpoint in self.checkpoints.service_checkpoints.values() {
             add(hasher.checkpoint(checkpoint));
         }
+
         self.coordination.hash_records(hasher, add);
         sum
     }
@@ -81,6 +85,7 @@ impl Coordination {
         if self.uses_level3 {
             add(hasher.level3());
         }
+
         for (pipeline, placed) in &self.placements {
             add(hasher.placement(pipeline, placed));
         }
@@ -98,6 +103,7 @@ impl Coordination {
         for sidecar in self.draining.keys() {
             add(hasher.draining(sidecar));
         }
+
         for (group, partitions) in &self.revocations {
             add(hasher.revocations(group, partitions));
         }

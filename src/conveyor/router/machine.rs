@@ -57,6 +57,7 @@ impl RouterStateMachine {
         clock.term = context.term;
         clock.time_us = clock.time_us.max(context.time_us);
         let time_ms = clock.time_ms();
+
         let mut store = Store {
             state,
             expiry_search: &mut self.expiry_search,
@@ -71,6 +72,7 @@ impl RouterStateMachine {
             clock.rejection_digest = clock.rejection_digest.wrapping_add(hash);
             Outcome::Rejected(rejection)
         });
+
         RouterResponse { index: context.index, term: context.term, time_ms, duplicate: false, outcome }
     }
 

@@ -238,6 +238,7 @@ impl FromProto<proto::GroupRecord> for GroupState {
             owners: OrderedMap::new(),
             revision: record.revision,
         };
+
         for member in record.members {
             let id = Id::from(member.service_id);
             for &partition in &member.partitions {

@@ -202,6 +202,7 @@ impl ChunkReader<'_> {
         if len > MAX_RECORD {
             return Err(invalid(format!("a record of {len} bytes is over {MAX_RECORD}")));
         }
+
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let from = bytes.len();
@@ -241,9 +242,11 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
         let what = if version > own { "upgrade this node" } else { "only the release that wrote it does" };
         return Err(invalid(format!("it has format version {version}, and this release reads {own}: {what}")));
     }
+
     let mut chunks = ChunkReader { input, body: Vec::new(), at: 0, all: crc32fast::Hasher::new() };
     let mut state = RouterState::default();
     let digest = read_header(&mut state, chunks.message()?)?;
+
     let sections = state.sections().len();
     let mut reader = RecordReader::default();
     for section in 0..sections {
@@ -256,12 +259,14 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
             return Err(invalid("a record is in the wrong section"));
         }
     }
+
     if state.coordination.uses_level2 {
         let records = Arc::make_mut(&mut state.coordination);
         for _ in 0..chunks.section(LEVEL2_SECTION)? {
             coordination::add(records, chunks.message()?).map_err(invalid)?;
         }
     }
+
     chunks.finish()?;
     Ok((state, digest))
 }
@@ -273,6 +278,7 @@ fn read_header(state: &mut RouterState, header: proto::SnapshotHeader) -> Result
             header.feature_level
         )));
     }
+
     let wide = |bytes: Vec<u8>| -> Result<u128, RestoreError> {
         let bytes = <[u8; 16]>::try_from(bytes).map_err(|_| invalid("its header has a digest of another length"))?;
         Ok(u128::from_le_bytes(bytes))

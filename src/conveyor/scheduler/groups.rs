@@ -47,6 +47,7 @@ impl Groups {
         if let Some(stage) = self.stages.remove(&id) {
             self.by_stage.remove(&(stage, id.clone()));
         }
+
         let group = state.groups.get(&id);
         if group.is_none_or(|group| group.members.is_empty()) {
             self.highest.remove(&id);
@@ -55,6 +56,7 @@ impl Groups {
             self.unused.insert(id, tick);
             return;
         }
+
         self.unused.remove(&id);
         if let Some(group) = group {
             self.stages.insert(id.clone(), group.stage_id.clone());
@@ -74,6 +76,7 @@ impl Groups {
                 self.asked.remove(&name);
             }
         }
+
         for stage in config.iter().flat_map(|config| &config.stages) {
             let (bare, namespace) = Selector::parse(service_of(stage)).target(namespace_of(id));
             for name in BTreeSet::from([&*stage.id, service_of(stage), bare].map(Id::from)) {
@@ -147,6 +150,7 @@ impl Groups {
         let highest = self.highest.entry(id.clone()).or_insert_with(owned);
         *highest = (*highest).max(parallelism - 1);
         let highest = *highest;
+
         let known = state.group_offsets(id, None).map(|(_, partition, _)| partition);
         let mut partitions: BTreeSet<u32> = (0..parallelism).chain(known).collect();
         let revoked = state.coordination.revocations.get(id).filter(|_| state.coordination.uses_level3);
@@ -159,6 +163,7 @@ impl Groups {
             let due_after = |partition: u32| if partition > highest { FIRST_OFFSET_TICKS } else { 1 };
             partitions.extend(surplus.extract_if(.., |partition| surplus_ticks < due_after(*partition)));
         }
+
         let is_spread = group.assigned_generation == group.generation
             && surplus.is_empty()
             && partitions.iter().all(|partition| group.owners.contains_key(partition))

@@ -58,6 +58,7 @@ impl Heartbeats {
         let Some(sidecar) = state.sidecars.get(id) else {
             return Heard::Lost;
         };
+
         let heard = Heard::of(state, sidecar, self.lost_us);
         let at_us = sidecar.lease.renewed_us;
         if heard != Heard::Lately {
@@ -89,6 +90,7 @@ impl Heartbeats {
                 self.longest_overdue = Some(at_us.min(self.longest_overdue.unwrap_or(at_us)));
             }
         }
+
         let due_us = state.active_us().saturating_sub(overdue_us(self.lost_us));
         while self.queue.first().is_some_and(|(at_us, _)| *at_us < due_us)
             && let Some((_, id)) = self.queue.pop_first()

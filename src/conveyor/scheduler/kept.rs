@@ -48,6 +48,7 @@ fn sidecars_of<'a>(state: &'a RouterState, pipeline: &'a str, stage: &Id) -> (Ve
         };
         return (state.sidecars_of(pipeline).filter(runs).collect(), true);
     };
+
     let pools = placement.sources.iter().filter(|source| source.stages.contains(stage));
     let members = pools.filter_map(|source| state.coordination.pools.get(&source.pool_id)).flat_map(OrderedMap::keys);
     let runners = placement.runners.iter().filter(|runner| runner.stages.contains(stage));
@@ -58,6 +59,7 @@ fn sidecars_of<'a>(state: &'a RouterState, pipeline: &'a str, stage: &Id) -> (Ve
             sidecar.endpoint == runner.endpoint || sidecar.namespace == namespace_of(&sidecar.sidecar_id)
         })
     };
+
     let routed = runners.clone().filter(|runner| runner.state.is_routed() && is_same(runner));
     let running: Vec<_> = members.chain(routed.map(|runner| &runner.sidecar_id)).collect();
     if running.is_empty() && runners.clone().all(is_same) && !placement.stages.is_empty() {

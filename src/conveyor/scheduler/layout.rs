@@ -65,6 +65,7 @@ impl<'a> Layout<'a> {
         if stages.is_empty() || !waits.is_empty() {
             return Err(waits);
         }
+
         let sources = (0..stages.len()).filter(|nth| stages[*nth].is_source());
         let mut layout = Self {
             fleet,
@@ -78,6 +79,7 @@ impl<'a> Layout<'a> {
             used: BTreeSet::new(),
             is_placed,
         };
+
         layout.cut().map_err(|stage| {
             let reason = "a sidecar of its own: those that offer it run stages which get other records";
             vec![wait(&stages[stage], reason.to_owned())]
@@ -93,6 +95,7 @@ impl<'a> Layout<'a> {
         // The parts so far come first, since a sidecar can take other stages only after a pause.
         let mut earlier: Vec<&Runner> = self.known.placement.runners.iter().collect();
         earlier.sort_by_key(|runner| runner.state);
+
         if self.sources.is_empty() {
             let entry = earlier.iter().find(|runner| runner.entry);
             let stages = entry.and_then(|runner| self.positions(runner, &left));
@@ -106,6 +109,7 @@ impl<'a> Layout<'a> {
                 self.add_part(false, stages, &mut left);
             }
         }
+
         let kept = self.parts.len();
         for stage in left.clone() {
             let is_placed = self.run_at_entries(stage, true)
@@ -137,6 +141,7 @@ impl<'a> Layout<'a> {
         let overdue = holder.as_ref().filter(|holder| is_overdue(holder));
         let successor = overdue.and_then(|_| self.idlest(&part, usize::MAX));
         let found = successor.or(holder).or_else(|| self.pick(&part));
+
         let is_heard = |sidecar: &Rank| self.fleet.is_heard(&sidecar.id);
         let has_live = match &found {
             Some(sidecar) => is_heard(sidecar),
@@ -149,6 +154,7 @@ impl<'a> Layout<'a> {
         let Some(sidecar) = found else {
             return false;
         };
+
         self.is_short |= is_overdue(&sidecar);
         left.retain(|stage| !part.stages.contains(stage));
         self.used.insert(sidecar.id.clone());
@@ -192,6 +198,7 @@ impl<'a> Layout<'a> {
             let can = !self.parts[0].rests && self.can_run(&self.parts[0].sidecars[0], stage);
             return can.then(|| self.add_stage(0, stage)).is_some();
         }
+
         let fed_by = &self.stages[stage].fed_by;
         let feeds = |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
         let can = self.sources.iter().filter(|own| feeds(own)).all(|own| {
@@ -204,6 +211,7 @@ impl<'a> Layout<'a> {
                 replicas.any(|id| self.can_run(id, stage)) || rests()
             }
         });
+
         if can {
             // A sidecar of its own for this stage would let the other replicas take records too.
             self.is_short |= !by_all;
@@ -225,6 +233,7 @@ impl<'a> Layout<'a> {
             if self.parts[nth].rests {
                 continue;
             }
+
             let most = self.parts[nth].stages.iter().map(|stage| self.stages[*stage].replicas).max().unwrap_or(1);
             let counts = self.sources.iter().map(|own| self.replicas(own).take(most as usize).count());
             let mut holders = self.holders(&self.parts[nth]);
@@ -233,6 +242,7 @@ impl<'a> Layout<'a> {
             }
             let kept = self.known.entries().min(most as usize).min(1 + holders.len());
             let wanted = counts.max().map_or(1, |live| live.max(kept));
+
             let mut holders = holders.into_iter();
             while self.parts[nth].sidecars.len() < wanted {
                 let Some(next) = holders.next().or_else(|| self.idlest(&self.parts[nth], usize::MAX)) else {
@@ -335,12 +345,14 @@ impl<'a> Layout<'a> {
                 })
             })
         });
+
         let source = |own: &Vec<usize>| PlacedSource { pool_id: self.pool_id(own), stages: self.ids(own) };
         // A sidecar with several sources has one table for all of them, so such sidecars form a pool of their own.
         let mut all = self.sources.concat();
         all.sort_unstable_by_key(|stage| (!self.stages[*stage].is_source(), *stage));
         all.dedup();
         let shared = (self.sources.len() > 1).then_some(&all);
+
         Placement {
             version,
             stages: self.stages.to_vec(),

@@ -46,6 +46,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
             offers.entry(offer).or_insert_with(|| endpoint.clone());
         }
     };
+
     let services = &sidecar.services;
     let pod = &*sidecar.pod_name;
     let names = workloads(pod).map(|name| (Rule::Workload, Id::from(name)));
@@ -65,6 +66,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
             }
         }
     }
+
     let filter = ServiceFilter {
         labels: [(SIDECAR_LABEL.into(), String::from(&sidecar.sidecar_id))].into(),
         ..ServiceFilter::default()
@@ -91,9 +93,11 @@ impl Need {
         if !namespace.is_empty() {
             scopes.push((selector.name.into(), Some("".into())));
         }
+
         // Any rule in the pipeline's own namespace comes before those in a kept one.
         let kept = selector.kept_scopes().map(|(name, scope)| (name.into(), Some(scope.into())));
         let kind = Some(&stage.service_type).filter(|kind| !kind.is_empty());
+
         let rules =
             [(Rule::Offered, None), (Rule::Registered, None), (Rule::Workload, kind), (Rule::CutWorkload, kind)];
         let tiers = [scopes, kept.collect()].into_iter().flat_map(|scopes| {

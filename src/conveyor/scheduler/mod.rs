@@ -130,6 +130,7 @@ impl Scheduler {
             unadopted: state.pipelines.keys().cloned().collect(),
             ..Self::default()
         };
+
         for id in state.sidecars.keys() {
             scheduler.note_sidecar(state, id, true);
         }
@@ -224,6 +225,7 @@ impl Scheduler {
                 self.spread(state, offer, &mut plan);
             }
         }
+
         // A pool has its members before a placement names it, and keeps them until none does.
         let [used, unused] = self.pools.plan(state, &self.fleet);
         for command in &used {
@@ -234,6 +236,7 @@ impl Scheduler {
                 self.settling.extend(state.coordination.indexes.pool_users.of(pool_id).cloned());
             }
         }
+
         plan.commands.splice(..0, used);
         plan.commands.extend(unused);
         self.groups.plan(state, &mut plan.commands);
@@ -257,6 +260,7 @@ impl Scheduler {
     fn note_sidecar(&mut self, state: &RouterState, id: &Id, has_changed: bool) {
         let heard = self.heartbeats.note(state, id);
         self.note_silence(state, id);
+
         let standing = match heard {
             Heard::Lost => None,
             _ if state.coordination.draining.contains_key(id) => Some(Standing::Draining),
@@ -272,14 +276,17 @@ impl Scheduler {
                 is_overdue: heard == Heard::Overdue,
                 offers: matching::offers(state, sidecar),
             });
+
         let old = self.fleet.member(id);
         if !has_changed && old == new.as_ref() {
             return;
         }
+
         let offers = old.into_iter().chain(&new).flat_map(|member| member.offers.keys());
         let offers = offers.filter(|offer| self.users.contains_key(offer));
         let offers: BTreeMap<_, _> = offers.map(|offer| (offer.clone(), self.fleet.supply(offer))).collect();
         self.fleet.set(id, new);
+
         for (offer, supply) in offers {
             let users = &self.users[&offer];
             let woken = [&users.eager, &users.all][usize::from(self.fleet.supply(&offer) != supply)];
@@ -341,22 +348,27 @@ impl Scheduler {
         if self.unadopted.remove(id) {
             kept::adopt(&mut known);
         }
+
         let pipeline = self.pipelines.entry(id.clone()).or_default();
         pipeline.note_versions(&known.placement);
         known.has_one_version = pipeline.has_one_version;
         known.settled = pipeline.retiring.settled(state, &self.fleet, id);
+
         let wanted = pipeline.wanted.as_ref();
         let Some(next) = next(&known, &self.fleet, wanted, relieved) else {
             return;
         };
+
         let offers = offers(id, wanted, &next);
         let is_wanted = wanted.is_some();
+
         let gone = self.set_sidecars(id, next.sidecars);
         let is_lost = |id: &&Id| self.fleet.member(id).is_none();
         let lost = gone.iter().filter(is_lost).count();
         plan.lost_moves += lost as u64;
         plan.planned_moves += (gone.len() - lost) as u64;
         self.set_offers(id, offers);
+
         let pipeline = self.pipelines.entry(id.clone()).or_default();
         pipeline.note_versions(&next.placement);
         let pools = std::mem::take(&mut pipeline.pools);
@@ -374,6 +386,7 @@ impl Scheduler {
         } else {
             self.retiring.remove(id)
         };
+
         plan.pipelines.push(id.clone());
         if state.placement(id).map_or(!is_empty, |now| *now != next.placement) {
             plan.placed.insert(id.clone());
@@ -390,6 +403,7 @@ impl Scheduler {
         if !self.users.contains_key(&offer) || self.fleet.overloaded(&offer, None).is_none() {
             return;
         }
+
         let mut moves = 1 + self.fleet.load(&offer) / SPREAD_SHARE;
         // The sidecars from this one on have nothing that could move.
         let mut stuck = None;
@@ -428,6 +442,7 @@ impl Scheduler {
         if pipeline.offers == offers {
             return;
         }
+
         for offer in pipeline.offers.keys() {
             if let Some(users) = self.users.get_mut(offer) {
                 users.all.remove(id);
@@ -437,6 +452,7 @@ impl Scheduler {
                 }
             }
         }
+
         for (offer, is_eager) in &offers {
             let users = self.users.entry(offer.clone()).or_default();
             users.all.insert(id.clone());
@@ -481,6 +497,7 @@ fn next(
             }
         }
     });
+
     let Some((version, mut layout)) = chosen else {
         let mut placement = step.stop(wanted.is_some());
         placement.waits = waits;
@@ -497,13 +514,16 @@ fn next(
             is_settling,
         });
     };
+
     if relieved.is_some_and(|from| !layout.relieve(from)) {
         return None;
     }
+
     let goal = layout.goal(version);
     let sidecars: BTreeSet<Id> = goal.runners.iter().map(|runner| runner.sidecar_id.clone()).collect();
     let sources = goal.sources.clone();
     let mut placement = step.towards(goal, |id| layout.is_source(id));
+
     let states = || placement.runners.iter().map(|runner| runner.state);
     // A runner that is forgotten frees its sidecar and its address for other stages.
     let is_settling = !placement.waits.is_empty()
@@ -513,6 +533,7 @@ fn next(
         || states().any(|state| matches!(state, RunnerState::Joining | RunnerState::Replaced));
     let is_retiring = states().any(|state| state >= RunnerState::Leaving);
     let is_short = layout.is_short || !waits.is_empty();
+
     placement.waits.splice(..0, waits);
     Some(Next { placement, sidecars, is_short, is_settling, is_retiring })
 }

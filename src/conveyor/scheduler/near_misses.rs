@@ -18,6 +18,7 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
     let own = namespace_of(pipeline);
     let (name, namespace) = selector.target(own);
     let need = Need::new(stage, own);
+
     let mut misses = Vec::new();
     let mut registered = BTreeSet::new();
     let named = state.indexes.services_by_name.of(name);
@@ -28,6 +29,7 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
             _ => misses.push((1, format!("the service {} is registered without a known sidecar", service.service_id))),
         }
     }
+
     for (id, sidecar) in &state.sidecars {
         let theirs = &*sidecar.namespace;
         let is_inside = namespace.is_empty()
@@ -37,6 +39,7 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
         let names = || sidecar.services.iter().map(|service| &*service.service_name);
         let has_service = names().any(|offered| offered == name) || registered.contains(id.as_str());
         let is_lost = Heard::of(state, sidecar, lost_us) == Heard::Lost;
+
         if !has_service && !belongs_to(&sidecar.pod_name, name) {
             let mut names = names().chain([workload(&sidecar.pod_name)]);
             let similar = names.find(|other| is_inside && !is_lost && is_similar(other, name));
@@ -55,6 +58,7 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
             misses.push((0, format!("{id} {}", lack(sidecar, stage, has_service))));
         }
     }
+
     misses.sort_unstable();
     let mut named: Vec<_> = misses.iter().take(MOST_NAMED).map(|(_, text)| text.clone()).collect();
     if misses.len() > MOST_NAMED {

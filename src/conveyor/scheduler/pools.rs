@@ -78,6 +78,7 @@ impl Pool {
             }
             wanted.push((id, endpoints));
         }
+
         let members = state.coordination.pools.get(pool);
         let staying = wanted.extract_if(.., |(id, endpoints)| {
             endpoints.is_none() && members.is_some_and(|members| members.contains_key(&*id)) && self.keeps(fleet, id)
@@ -104,6 +105,7 @@ impl Pools {
             }
             self.touched.insert(pool_id);
         }
+
         for source in &placement.sources {
             let stage = |own: &Id| placement.stages.iter().find(|stage| stage.stage_id == *own);
             let stages = source.stages.iter().filter_map(stage);
@@ -120,6 +122,7 @@ impl Pools {
             pool.users.insert(id.clone());
             self.touched.insert(source.pool_id.clone());
         }
+
         placement.sources.iter().map(|source| source.pool_id.clone()).collect()
     }
 
@@ -143,6 +146,7 @@ impl Pools {
                 update(state, &id, members.map(|member| (member.clone(), None)), &mut unused);
                 continue;
             };
+
             let matches = pool.needs.iter().map(|need| fleet.find(need)).collect();
             let before = std::mem::replace(&mut pool.matches, matches);
             let sidecars = if before.is_some() && before == pool.matches {
@@ -151,6 +155,7 @@ impl Pools {
             } else {
                 pool.candidates(fleet).cloned().chain(members.cloned()).collect()
             };
+
             let wanted = pool.wanted(state, fleet, &id, sidecars);
             update(state, &id, wanted.into_iter(), &mut used);
         }
@@ -168,6 +173,7 @@ fn update(
     let members = state.coordination.pools.get(pool);
     let has = |id: &Id| Some(&*members?.get(id)?.local_endpoints);
     let changes: Vec<_> = sidecars.filter(|(id, wanted)| has(id) != wanted.as_deref()).collect();
+
     for chunk in changes.chunks(CHUNK) {
         let mut joined = Vec::new();
         let mut left = Vec::new();

@@ -27,6 +27,7 @@ impl Retiring {
             self.0.clear();
             return Vec::new();
         };
+
         let runners = &placement.runners;
         self.0.retain(|(runner, _)| runners.contains(runner));
         for runner in runners.iter().filter(|runner| runner.state >= RunnerState::Leaving) {
@@ -35,6 +36,7 @@ impl Retiring {
                 self.0.push((runner.clone(), unconfirmed.cloned().collect()));
             }
         }
+
         let mut settled = Vec::new();
         for (runner, awaited) in &mut self.0 {
             // This runs at each tick, so it stops at the first sidecar that is still awaited.
@@ -44,6 +46,7 @@ impl Retiring {
                 is_settled = is_settled && (!stays || fleet.member(id).is_none());
                 stays
             });
+
             let is_needed = || {
                 runner.state == RunnerState::Leaving
                     && !state.coordination.draining.contains_key(&runner.sidecar_id)

@@ -47,6 +47,7 @@ pub(crate) fn rests_on(state: &RouterState, pipeline: &str, lost_us: Micros) -> 
     let Some(placement) = state.placement(pipeline) else {
         return lost;
     };
+
     let is_lost = |id: &Id| {
         let sidecar = state.sidecars.get(id);
         sidecar.is_some_and(|sidecar| Heard::of(state, sidecar, lost_us) == Heard::Lost)

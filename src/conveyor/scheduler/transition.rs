@@ -66,6 +66,7 @@ impl<'a> Step<'a> {
                 lost.push(runner.stages.clone());
             }
         }
+
         if !self.revoke_conflicts(&goal) {
             self.advance(goal, lost);
         }
@@ -117,6 +118,7 @@ impl<'a> Step<'a> {
                 None if self.known.has_table(id) => self.next.sources.clear(),
                 None => {}
             }
+
             let reason = match self.known.predecessor(id, wanted.entry, &wanted.stages) {
                 Some(_) => reused_address(id),
                 None => format!("the heartbeats which show that the earlier table of {id:?} is no longer used"),
@@ -140,6 +142,7 @@ impl<'a> Step<'a> {
         };
         // Other parts begin all at once: an entry cannot route to some of the old and some of the new ones.
         let switches = is_same || !takes_records(state, &self.next) || goal.runners.iter().all(is_ready);
+
         let mut wanted = goal.runners;
         wanted.retain(|runner| switches || !runner.entry);
         for runner in &mut wanted {
@@ -155,6 +158,7 @@ impl<'a> Step<'a> {
                 None => runner.state = Joining,
             }
         }
+
         self.retire(&wanted, switches);
         self.merge(wanted);
         if switches {
@@ -172,6 +176,7 @@ impl<'a> Step<'a> {
             if wanted.iter().any(|other| other.sidecar_id == runner.sidecar_id) {
                 continue;
             }
+
             let mut is_awaited = || {
                 let replacement = joining.iter().position(|other| other.stages == runner.stages);
                 replacement.map(|nth| joining.swap_remove(nth)).is_some()
@@ -199,6 +204,7 @@ impl<'a> Step<'a> {
                 runners.extend(has_moved.then(|| vacated(old, self.known.revision)));
                 continue;
             }
+
             let replaced = runners.iter().position(|old| {
                 let before = self.known.placement.runner(&old.sidecar_id);
                 before.is_some_and(|before| before.state.is_routed() && before.stages == new.stages)

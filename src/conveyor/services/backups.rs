@@ -79,6 +79,7 @@ impl BackupService for Backups {
             at += chunk.data.len() as u64;
             Ok(chunk.data)
         });
+
         // A file that was cut off fails its own checks: the mark of the last chunk says nothing more.
         let taken = self.0.receive_unannounced_upload(pieces).await;
         let taken = taken.inspect(|taken| audit.set_object(taken.id.as_str()));
@@ -97,6 +98,7 @@ impl BackupService for Backups {
             target_cluster_id: cluster,
         });
         let restored = Backup::restore_snapshot(&self.0, request).await.map_err(in_words)?.into_inner();
+
         let of = restored.snapshot.unwrap_or_default();
         let message =
             if restored.restored { "restored: the node restarts with this state" } else { "the snapshot is valid" };

@@ -73,6 +73,7 @@ impl Calls {
                 None => std::future::pending().await,
             }
         };
+
         async move {
             tokio::select! {
                 () = closed => gone(&node),
@@ -88,6 +89,7 @@ impl Calls {
     /// sidecar exits if its registration fails.
     pub(super) async fn respond(&self, command: RouterCommand, deadline: Deadline) -> Result<RouterResponse, Status> {
         check_names(&self.node, &command).await.map_err(|error| invalid(&error.field, error.why))?;
+
         // The error of an attempt that may have taken effect, about which later refusals say nothing.
         let mut in_doubt = None;
         let error = loop {
@@ -98,6 +100,7 @@ impl Calls {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             let is_closing = self.closing.as_ref().is_some_and(|closing| *closing.borrow());
             if error.certainty() != Certainty::NotApplied {
                 in_doubt = Some(error.clone());
@@ -106,6 +109,7 @@ impl Calls {
             if !repeats || is_closing || deadline.left() < 2 * RETRY {
                 break error;
             }
+
             if let ProposeError::Overloaded { retry_after_ms, .. } = error {
                 tokio::time::sleep(Duration::from_millis(retry_after_ms).min(RETRY)).await;
             } else {
@@ -116,6 +120,7 @@ impl Calls {
                 break ProposeError::Deadline;
             }
         };
+
         let outcome = failure_at(&self.node, in_doubt.unwrap_or(error));
         Err(status(outcome, deadline.is_missed()))
     }
@@ -169,6 +174,7 @@ impl Calls {
         let permit = Arc::clone(&self.watches).try_acquire_owned();
         let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
         let mut watched = Watched::new(self.node.clone(), prefixes).map_err(|error| watch_refused(&error))?;
+
         let calls = self.clone();
         let (send, receive) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
@@ -184,6 +190,7 @@ impl Calls {
                         None => return end_stalled(&send),
                     }
                 }
+
                 keys = tokio::select! {
                     () = send.closed() => return,
                     status = &mut end => break status,
@@ -193,6 +200,7 @@ impl Calls {
                     },
                 };
             };
+
             drop((watched, events));
             // An error means that the caller is gone.
             let _ = send.send(Err(status)).await;
@@ -225,6 +233,7 @@ impl Calls {
             if let (Some(line), Some(earlier)) = (&mut line, earlier) {
                 line.include(*earlier);
             }
+
             let response = response.map_err(|status| failure_after(outputs.len(), status));
             match response?.into_result() {
                 Ok(output) => outputs.push(output),
@@ -356,6 +365,7 @@ mod tests {
             data: Vec::new(),
             source_offsets: Default::default(),
         };
+
         for (command, is_harmless) in [
             (join, true),
             (leave, true),

@@ -121,12 +121,14 @@ fn pipeline_checkpoints(
     if !effort.covers(state.sidecars_of(id)) {
         return GetPipelineCheckpointsResponse::default();
     }
+
     let stages = all_stages(state, id);
     let names = names_of(&stages, namespace_of(id));
     let pods = names.iter().flat_map(|&(name, namespace)| {
         unregistered(state, namespace, name).into_iter().map(move |pod| (pod, namespace))
     });
     let found = state.checkpoints_of(id, names.iter().copied().chain(effort.visit(pods)));
+
     let mut offsets = BTreeMap::<String, ByPartition>::new();
     for (key, offset) in effort.visit(found.offsets()) {
         offsets.entry((&key.source_id).into()).or_default().insert(key.partition, offset.offset);
@@ -141,6 +143,7 @@ fn pipeline_checkpoints(
         data: checkpoint.data.clone(),
         created_at: Some(timestamp(checkpoint.created_at_ms)),
     });
+
     GetPipelineCheckpointsResponse {
         service_checkpoints: effort.collect(checkpoints),
         source_offsets: to_proto(offsets),
@@ -166,6 +169,7 @@ impl Checkpoints {
                 Err(unowned @ Rejection::FenceRequired { .. }) => unowned,
                 Err(rejection) => return Err(refused(&rejection)),
             };
+
             let state = self.calls.read_at(index, deadline).await?;
             let gets_owner = |group: &Arc<GroupState>| {
                 group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
@@ -174,6 +178,7 @@ impl Checkpoints {
                 return Err(refused(&unowned));
             }
         }
+
         // Boxed, since it is rare and its future is large.
         Box::pin(self.commit_by_state(request, deadline)).await
     }
@@ -195,6 +200,7 @@ impl Checkpoints {
                 self.assign(&group.group_id, partition, deadline).await?;
                 continue;
             }
+
             let commit = RouterCommand::CommitGroupOffset {
                 group_id: request.group_id.clone(),
                 source_id: request.source_id.clone(),
@@ -207,12 +213,14 @@ impl Checkpoints {
             };
             let seen = group.map(|group| group.generation);
             drop(state);
+
             let response = self.calls.respond(commit, deadline).await?;
             let index = response.index;
             let rejection = match response.into_result() {
                 Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
                 Err(rejection) => rejection,
             };
+
             let state = self.calls.read_at(index, deadline).await?;
             if state.view.groups.get(id).map(|group| group.generation) == seen {
                 return Err(refused(&rejection));
@@ -241,11 +249,13 @@ impl Checkpoints {
         lock(&unowned.partitions).insert(partition);
         let _turn = unowned.turn.lock().await;
         let is_level2 = self.calls.level2(deadline).await?;
+
         let state = self.calls.node.state().await;
         let group = state.groups.get(id);
         let Some(group) = group.filter(|group| !group.owners.contains_key(&partition)) else {
             return Ok(());
         };
+
         let wanted = std::mem::take(&mut *lock(&unowned.partitions));
         let all = group.owners.keys().chain(&wanted).copied();
         let all = all.chain([partition]).collect();
@@ -259,6 +269,7 @@ impl Checkpoints {
             }
         };
         drop(state);
+
         let response = self.calls.respond(assign, deadline).await?;
         self.calls.read_at(response.index, deadline).await?;
         match response.into_result() {
@@ -284,6 +295,7 @@ impl CheckpointService for Checkpoints {
             offset: request.offset,
             rewind: false,
         };
+
         match self.calls.propose(command, deadline).await? {
             Ok(_) | Err(Rejection::Behind { .. }) => {}
             Err(rejection) => return Err(refused(&rejection)),
@@ -310,6 +322,7 @@ impl CheckpointService for Checkpoints {
             position: given.position,
             event_time: event_time(given.timestamp),
         };
+
         let response = self.calls.respond(command, deadline).await?;
         let index = response.index;
         let global = match response.into_result() {
@@ -321,6 +334,7 @@ impl CheckpointService for Checkpoints {
             }
             Err(rejection) => return Err(refused(&rejection)),
         };
+
         Ok(Response::new(WatermarkResponse {
             accepted: true,
             current_global_watermark: global.map(|slowest| watermark(&given.source_id, slowest)),
@@ -347,6 +361,7 @@ impl CheckpointService for Checkpoints {
             data: request.data,
             source_offsets: offsets.map(|(source, all)| (source, all.offsets)).collect(),
         };
+
         let created_at = match self.calls.apply(command, deadline).await? {
             CommandOutput::CheckpointSaved { created_at_ms, .. } => Some(timestamp(created_at_ms)),
             _ => None,

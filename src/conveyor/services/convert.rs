@@ -124,6 +124,7 @@ pub(in crate::conveyor) fn labels(
         (TLS, if endpoint.use_tls { "true".to_owned() } else { String::new() }),
     ];
     let more = more.into_iter().filter(|(_, value)| !value.is_empty());
+
     let mut labels = metadata.labels;
     labels.extend(more.map(|(key, value)| (key.to_owned(), value)));
     labels
@@ -192,6 +193,7 @@ pub(super) fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> 
         }
     };
     let is_whole = count.is_none_or(|count| count == stages.len());
+
     Some(sidecar::PipelineAssignment {
         pipeline_id: pipeline.to_owned(),
         is_local_complete: is_whole && stages.iter().all(is_local),

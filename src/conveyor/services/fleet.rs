@@ -53,6 +53,7 @@ impl FleetService {
     ) -> Result<Response<Descriptions<D>>, Status> {
         let permit = Arc::clone(&self.lists).try_acquire_owned();
         let permit = permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
+
         let options =
             ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(Deadline::of(&request).left()) };
         let state = self.node.read_with(options).await.map_err(|error| unread(&error, &self.node))?;
@@ -63,6 +64,7 @@ impl FleetService {
         } else {
             all.get(id.as_str()).into_iter().cloned().collect()
         };
+
         let (send, receive) = mpsc::channel(AHEAD);
         let node = self.node.clone();
         tokio::spawn(async move {
@@ -119,6 +121,7 @@ pub(super) fn describe_pipeline(
 ) -> PipelineDescription {
     let id = &pipeline.pipeline_id;
     let placement = state.placement(id);
+
     let mut sidecars = BTreeMap::<&str, Vec<_>>::new();
     for sidecar in state.sidecars_of(id).filter_map(|holder| state.sidecars.get(holder)) {
         let runner = placement.and_then(|placement| placement.runner(&sidecar.sidecar_id));
@@ -135,6 +138,7 @@ pub(super) fn describe_pipeline(
                 .push(StageSidecar { sidecar_id: (&sidecar.sidecar_id).into(), state: word.to_owned() });
         }
     }
+
     let stages = placed_stages(state, id).into_iter().map(|stage| StageDescription {
         sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
         stage_id: (&stage.stage_id).into(),
@@ -143,6 +147,7 @@ pub(super) fn describe_pipeline(
         service_type: (&stage.service_type).into(),
     });
     let stages: Vec<_> = stages.collect();
+
     let waits = match placement {
         Some(placement) => placement.waits.iter().map(Into::into).collect(),
         None if feature_level < 2 && pipeline.enabled && !is_run_by_host(pipeline) => {
@@ -150,6 +155,7 @@ pub(super) fn describe_pipeline(
         }
         None => Vec::new(),
     };
+
     PipelineDescription {
         pipeline: Some(pipeline.into()),
         running_version: running_version(state, pipeline),

@@ -49,10 +49,12 @@ pub(super) async fn wake_owners(node: RaftNode, listeners: Arc<Listeners>) {
     };
     // After the watch, and dropped before it: a caller's watch is never taken for this one.
     let _own = node.own_watch();
+
     while let Some(keys) = watched.next().await {
         if lock(&listeners.0).is_empty() {
             continue;
         }
+
         let state = node.state().await;
         let listeners = lock(&listeners.0);
         for key in &keys {
@@ -111,6 +113,7 @@ impl HeartbeatStream {
         let (send, receive) = mpsc::channel(AHEAD);
         let overload = self.calls.overload.clone();
         let mut pace = Pace { flow: overload.as_ref().map(|overload| Flow::new(overload, Class::Urgent)), last: None };
+
         let answering = async move {
             let mut end = pin!(self.calls.streams_end());
             // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
@@ -137,6 +140,7 @@ impl HeartbeatStream {
                         Ok(None) | Err(_) => return,
                     },
                 };
+
                 has_unmarked |= answers.iter().flatten().any(|answer| !answer.commands.is_empty());
                 if has_unmarked && early.is_none() {
                     tokio::select! {
@@ -148,6 +152,7 @@ impl HeartbeatStream {
                         }
                     }
                 }
+
                 for answer in answers {
                     let failed = answer.is_err();
                     if send.send(answer).await.is_err() || failed {
@@ -156,6 +161,7 @@ impl HeartbeatStream {
                 }
             }
         };
+
         match overload {
             Some(overload) => overload.spawn(answering),
             None => _ = tokio::spawn(answering.in_current_span()),
@@ -200,6 +206,7 @@ impl HeartbeatStream {
         if calls.level3(deadline).await? {
             return Ok(Some(told.renewal(id, health)));
         }
+
         // The commands of earlier levels name no registration. The local state may not have a new one yet.
         if told.registration.is_some() && !told.is_registered(&*calls.node.state().await, id) {
             let state = calls.read_as(ReadConsistency::Linearizable, deadline).await?;
@@ -207,6 +214,7 @@ impl HeartbeatStream {
                 return Ok(None);
             }
         }
+
         let service_id = id.to_owned();
         Ok(Some(if calls.level2(deadline).await? {
             RouterCommand::RenewService { service_id, health }
@@ -228,11 +236,13 @@ impl HeartbeatStream {
         let id = request.service_id.as_str();
         let said = request.health.map(|said| health(said.status()));
         let said = said.filter(|said| *said != Health::Unknown);
+
         // Before the state is read, so that no revocation falls between the two.
         self.listen(id).set_registration(id, request.registration_id);
         let Some(renew) = self.renewal(id, said, deadline).await? else {
             return Ok(self.unacknowledged(id).await);
         };
+
         let response = self.calls.respond(renew, deadline).await?;
         self.renewed = response.index;
         if let Outcome::Applied(CommandOutput::ServiceRenewed { lease_ms, groups, revision }) = &response.outcome
@@ -241,6 +251,7 @@ impl HeartbeatStream {
             // Nothing has changed, and a view of the state would make the applier copy.
             return Ok(answer(Some(*lease_ms), Vec::new()));
         }
+
         let state = self.calls.read_at(response.index, deadline).await?;
         let (lease_ms, unreported) = match response.into_result() {
             Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => (lease_ms, None),
@@ -249,6 +260,7 @@ impl HeartbeatStream {
             Err(Rejection::NotFound { .. }) => return Ok(self.unacknowledged(id).await),
             Err(rejection) => return Err(refused(&rejection)),
         };
+
         let commands = self.listen(id).changes(&state.view, id);
         let known = state.view.services.get(id).map(|service| service.health);
         if let Some(said) = unreported.filter(|said| Some(*said) != known) {

@@ -165,6 +165,7 @@ impl Services {
         let planner = planner.instrument(self.node.labels().span());
         let limits = capacity::watch_limits(self.node.clone());
         let background = [tokio::spawn(planner), tokio::spawn(woken), tokio::spawn(limits)];
+
         let in_use = self.node.budgets_in_use();
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
@@ -176,6 +177,7 @@ impl Services {
             level_in_use: Arc::default(),
             _background: Arc::new(Background(background.map(|task| task.abort_handle()).into())),
         };
+
         let sidecars = Sidecars::new(calls.clone(), self.planner.lost_us());
         let registry = Registry { listeners, calls: calls.clone(), assign_partitions: self.planner.assign_partitions };
         let checkpoints = Checkpoints {
@@ -184,6 +186,7 @@ impl Services {
             assign_partitions: self.planner.assign_partitions,
         };
         let pipelines = Pipelines { calls, pod_ordinals: self.pod_ordinals };
+
         let sidecars = Arc::new(sidecars);
         let checkpoints = Arc::new(checkpoints);
         add_direct(direct, &sidecars, &checkpoints);

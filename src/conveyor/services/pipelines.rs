@@ -73,6 +73,7 @@ pub fn check_stages(stages: &[Stage]) -> Result<(), Status> {
         let why = format!("are {count}, at most {most} fit in a pipeline");
         return Err(invalid("stages", why));
     }
+
     let mut seen = BTreeSet::new();
     for stage in stages {
         if stage.id.is_empty() {
@@ -133,6 +134,7 @@ impl Pipelines {
         let name = config.name.clone();
         let enabled = config.enabled;
         let config = encoded(config);
+
         loop {
             let old = self.current(&id, deadline).await?;
             let change = match &old {
@@ -149,6 +151,7 @@ impl Pipelines {
             };
             let was_enabled = old.as_ref().is_some_and(|old| old.enabled);
             let switched = (enabled != was_enabled).then(|| switch(id.clone(), enabled));
+
             // A version that is to be disabled never runs, not even between two commands.
             let commands = if enabled { [change, switched] } else { [switched, change] };
             let commands = commands.into_iter().flatten();
@@ -184,6 +187,7 @@ fn text(rejection: Option<Rejection>) -> String {
 /// Whether a pipeline runs, and which of its stages wait for what.
 fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> PipelineStatus {
     let description = describe_pipeline(state, pipeline, feature_level);
+
     let mut stage_statuses = BTreeMap::<String, StageStatus>::new();
     for stage in description.stages {
         stage_statuses.entry(stage.stage_id).or_default().sidecars = stage.sidecars.len() as u32;
@@ -193,6 +197,7 @@ fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> 
         status.errors = 1;
         status.waits_for = wait.reason;
     }
+
     PipelineStatus {
         enabled: pipeline.enabled,
         version: pipeline.version,
@@ -246,6 +251,7 @@ impl RouterAdmin for Pipelines {
         let deadline = Deadline::of(&request);
         let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
+
         let pipeline = state.view.pipelines.get(pipeline_id.as_str());
         let error = match pipeline {
             Some(pipeline) if pipeline.enabled && !force => {
@@ -310,12 +316,14 @@ impl RouterAdmin for Pipelines {
         let members = node.status_of_all(timeout).await;
         let status = node.status();
         let leader = status.leader.node.unwrap_or_default();
+
         let configuration = node.membership().map(|(_, configuration)| configuration);
         let known = configuration.iter().flat_map(|configuration| configuration.members());
         let addresses = known.map(|member| (member.replica.node, member.peer_address.as_str()));
         let addresses: BTreeMap<NodeId, &str> = addresses.collect();
         let learners = configuration.iter().flat_map(|configuration| &configuration.learners);
         let learners: Vec<NodeId> = learners.map(|learner| learner.replica.node).collect();
+
         let shown = |id: NodeId| id.saturating_sub(self.pod_ordinals.into());
         let nodes: Vec<_> = members
             .into_iter()
@@ -325,6 +333,7 @@ impl RouterAdmin for Pipelines {
                 NodeStatus { node_id: shown(id), ..described_node(member, address, learners.contains(&id)) }
             })
             .collect();
+
         let health = match (leader, nodes.iter().all(|node| node.healthy)) {
             (0, _) => ClusterHealth::Unhealthy,
             (_, true) => ClusterHealth::Healthy,
@@ -372,6 +381,7 @@ fn described_node(member: MemberStatus, address: &str, learns: bool) -> NodeStat
         Role::Follower => NodeRole::Follower,
         Role::Unspecified => NodeRole::Unspecified,
     };
+
     NodeStatus {
         node_id: member.node_id,
         address: address.to_owned(),

@@ -73,6 +73,7 @@ fn endpoints(
         group_id: Some(request.group_id.clone()).filter(|id| !id.is_empty()),
         ..ServiceFilter::default()
     };
+
     let found = effort.visit(state.service_candidates(&filter)).filter(|service| filter.matches(service));
     let found = found.map(|service| {
         let shown = registered(state, service);
@@ -96,6 +97,7 @@ impl ServiceRegistry for Registry {
         let endpoint = request.endpoint.ok_or_else(|| invalid("endpoint", "is missing"))?;
         let lease = milliseconds(request.heartbeat_interval).unwrap_or(0).saturating_mul(3);
         let lease = lease.clamp(DEFAULT_LEASE_MS.into(), MAX_LEASE_MS.into());
+
         self.calls.level3(deadline).await?;
         // A pod's successor has the same id, and may have the same address.
         let registration_id = getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
@@ -104,6 +106,7 @@ impl ServiceRegistry for Registry {
         if !request.sidecar_id.is_empty() {
             labels.insert(SIDECAR_LABEL.to_owned(), request.sidecar_id);
         }
+
         let command = RouterCommand::RegisterService {
             service_type: type_word(identity.service_type()).to_owned(),
             endpoint: address(&endpoint),
@@ -115,6 +118,7 @@ impl ServiceRegistry for Registry {
             lease_ms: lease as u32,
             service_id: identity.service_id,
         };
+
         let output = self.calls.apply(command, deadline).await?;
         let (lease_ms, revision) = match output {
             CommandOutput::ServiceRegistered { lease_ms, revision, .. } => (lease_ms, revision),
@@ -194,16 +198,19 @@ impl ServiceRegistry for Registry {
         let service_id = request.service_id.clone();
         let group_id = request.group_id.clone();
         let stage_id = request.stage_id;
+
         let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
         let command = if is_level2 {
             RouterCommand::EnterGroup { service_id, group_id, stage_id }
         } else {
             RouterCommand::JoinGroup { service_id, group_id, stage_id }
         };
+
         let joined = self.calls.apply(command, deadline).await?;
         let CommandOutput::GroupJoined { generation, partitions, .. } = joined else {
             return Err(Status::internal("a join was answered like another command"));
         };
+
         let (generation, assigned_partitions) = if self.assign_partitions && is_level2 {
             let service = &request.service_id;
             let group = &request.group_id;
@@ -277,6 +284,7 @@ impl Known {
                 _ => {}
             }
         }
+
         events.extend(members.iter().filter_map(|id| self.partitions(state, id)));
         events
     }
@@ -289,11 +297,13 @@ impl Known {
             let gone = RegisteredService { identity: Some(identity), ..RegisteredService::default() };
             return Some(event(EventType::Removed, gone));
         };
+
         let Some((revision, health, _)) = self.services.get_mut(id) else {
             let known = (service.revision, service.health, partitions(state, id));
             self.services.insert(id.to_owned(), known);
             return Some(event(EventType::Added, registered(state, service)));
         };
+
         let happened = match (*health != service.health, *revision != service.revision) {
             (true, _) => EventType::HealthChanged,
             (false, true) => EventType::Modified,
@@ -335,6 +345,7 @@ mod tests {
             replica.apply(command);
             replica.state().clone()
         };
+
         let (service, group) = (|| "s".to_owned(), || "g".to_owned());
         let alone = apply(RouterCommand::register_service("s", "sink", "e"));
         apply(RouterCommand::JoinGroup { service_id: service(), group_id: group(), stage_id: "mask".to_owned() });
@@ -344,6 +355,7 @@ mod tests {
             generation: 2,
         });
         let left = apply(RouterCommand::LeaveGroup { service_id: service(), group_id: group() });
+
         let (mut known, filter) = (Known::default(), ServiceFilter::default());
         let mut told = |state: &RouterState, keys: &[&str]| -> Vec<EventType> {
             let events = known.events(state, &filter, keys.iter().copied());

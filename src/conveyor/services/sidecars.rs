@@ -94,6 +94,7 @@ impl Sidecars {
             ) {
                 return Ok(response);
             }
+
             if turn.is_none() {
                 turn = Some(self.at_limit.lock().await);
             }
@@ -101,6 +102,7 @@ impl Sidecars {
             let Some(lost) = longest_lost(&state.view, self.lost_us) else {
                 return Ok(response);
             };
+
             let remove = RouterCommand::deregister_sidecar(lost.as_str());
             drop(state);
             self.respond_audited(origin, remove, deadline).await?;
@@ -182,6 +184,7 @@ impl Sidecars {
         if let Some(state) = self.shared_state().await.filter(is_current) {
             return Ok(state);
         }
+
         self.awaited.fetch_max(index, Ordering::Relaxed);
         Ok(Arc::clone(&self.calls.read_at(index, deadline).await?.view))
     }
@@ -236,6 +239,7 @@ impl Sidecars {
             let answers = &mut callers.get(state, id).answers;
             answers.next(state, sidecar, call, self.lost_us)
         };
+
         let commands = named.iter().map(|pipeline| SidecarCommand {
             command: Some(match assignment(state, id, pipeline) {
                 Some(assigned) => Command::Assign(assigned),
@@ -303,6 +307,7 @@ impl SidecarCoordinator for Sidecars {
         let origin = Origin::of(&request);
         let request = request.into_inner();
         self.use_levels(deadline).await?;
+
         let services = request.local_services.into_iter().map(|service| LocalService {
             service_type: service_type(service.service_type()),
             service_name: service.service_name,
@@ -316,6 +321,7 @@ impl SidecarCoordinator for Sidecars {
             namespace: request.namespace,
             lease_ms: SIDECAR_LEASE_MS,
         };
+
         let response = self.register(&origin, command, deadline).await?;
         let index = response.index;
         let revision = match response.into_result() {
@@ -328,6 +334,7 @@ impl SidecarCoordinator for Sidecars {
                 }));
             }
         };
+
         self.admit(&origin, &request.sidecar_id, index, deadline).await?;
         Ok(Response::new(RegisterSidecarResponse {
             success: true,
@@ -346,8 +353,10 @@ impl SidecarCoordinator for Sidecars {
         let request = request.into_inner();
         self.use_levels(deadline).await?;
         self.until_able_to_answer(deadline).await?;
+
         let sidecar_id = request.sidecar_id;
         let before = self.last_heard(&sidecar_id).await;
+
         // Comparing with the state first would make the applier copy parts of it for each heartbeat.
         let named = request.service_health.into_iter().filter(|said| !said.service_name.is_empty());
         let health = named.map(|said| {
@@ -361,11 +370,13 @@ impl SidecarCoordinator for Sidecars {
             timestamp,
             health: health.collect(),
         };
+
         let response = self.calls.respond(command, deadline).await?;
         let index = response.index;
         let Ok(CommandOutput::Heartbeat { assignments_revision, expires_at_ms }) = response.into_result() else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
+
         let mut state = self.state_for(&sidecar_id, index, assignments_revision, deadline).await?;
         if before.is_some_and(|(_, heard)| heard != Heard::Lately) {
             state = Box::pin(self.after_return(state, &sidecar_id, deadline)).await;
@@ -373,6 +384,7 @@ impl SidecarCoordinator for Sidecars {
         let Some(sidecar) = state.sidecars.get(sidecar_id.as_str()) else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
+
         let claim = self.check_endpoint(&state, sidecar, timestamp);
         call.previous_expiry_ms = before.and_then(|(expiry_ms, _)| expiry_ms);
         call.expiry_ms = expires_at_ms;
@@ -380,6 +392,7 @@ impl SidecarCoordinator for Sidecars {
         call.waits &= claim.is_none();
         let commands = self.commands(&state, sidecar, call);
         drop(state);
+
         if let Some(claim) = claim {
             // If this fails, the next heartbeat tries again.
             let _ = Box::pin(self.calls.respond(claim, deadline)).await;
@@ -424,11 +437,13 @@ impl Watcher {
             let empty = PipelineAssignment { pipeline_id, ..PipelineAssignment::default() };
             event(EventType::Revoked, empty)
         };
+
         let earlier = std::mem::take(&mut self.earlier).into_iter();
         let changed = keys.iter().filter_map(|key| match StateKey::parse(key)? {
             StateKey::Assignment(_, id) => Some((id.into_owned(), false)),
             _ => None,
         });
+
         let mut events = Vec::new();
         for (id, is_earlier) in earlier.map(|id| (id, true)).chain(changed) {
             let Some(now) = assignment(state, &self.sidecar, &id) else {

@@ -91,11 +91,13 @@ impl RecordEncoder for ProgressKeys {
         let first = numbers.next().unwrap_or_default();
         let revision = numbers.next().unwrap_or_default();
         let offset = Offset { offset: first, revision };
+
         let mut encode = |record: &dyn WatchedRecord| {
             // Writing to a `String` does not fail.
             let _ = write!(key, "{}", record.key());
             record.write(value);
         };
+
         let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
         match &keys[number as usize] {
             ProgressKey::SourceOffset(key) => encode(&(key, &offset)),

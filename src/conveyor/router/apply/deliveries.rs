@@ -17,6 +17,7 @@ impl Store<'_> {
         if old == heartbeats {
             return;
         }
+
         let mut hash = |count| self.hasher.delivery(sidecar, pipeline, count);
         let gone = old.map_or(0, &mut hash);
         let new = heartbeats.map_or(0, &mut hash);
@@ -47,6 +48,7 @@ impl Store<'_> {
         if kept == delivery.pipelines.len() {
             return;
         }
+
         let mut excess = kept.saturating_sub(KEPT);
         let sidecar = sidecar.clone();
         let delivery = delivery.clone();
@@ -59,12 +61,14 @@ impl Store<'_> {
                 }
                 continue;
             }
+
             // The last answer may have been lost with its leader, or this is the same heartbeat once more.
             let is_first = count < CONFIRMED && delivery.term != term;
             let count = if is_first { 1 } else { count.saturating_add(1) };
             let stays = count <= REPEATED || self.keeps_revocation(&sidecar, pipeline);
             self.set_delivery(&sidecar, pipeline, stays.then_some(count));
         }
+
         if let Some(delivery) = self.take_delivery(&sidecar) {
             self.put_delivery(&sidecar, Delivery { term, ..delivery });
         }

@@ -62,10 +62,12 @@ impl ExpirySearch {
                 (false, None)
             }
         };
+
         let sidecars = (!in_services).then(|| entries_after(&state.sidecars, after));
         let sidecars = sidecars.into_iter().flatten().map(|(id, sidecar)| (sidecar.lease.deadline_us(), false, id));
         let services = entries_after(&state.services, after.filter(|_| in_services));
         let services = services.map(|(id, service)| (service.deadline_us(), true, id));
+
         let mut left = (state.sidecars.len() + state.services.len()) / PARTS + 1;
         for (deadline, is_service, id) in sidecars.chain(services) {
             self.note(deadline, is_service, id);
@@ -75,6 +77,7 @@ impl ExpirySearch {
                 return;
             }
         }
+
         self.complete_us = self.until_us;
     }
 
@@ -96,6 +99,7 @@ impl ExpirySearch {
                 self.note(deadline, is_service, &id);
             }
         }
+
         // Expired leases stay noted until they are removed.
         self.noted.extend(expired.iter().cloned());
         expired
@@ -130,10 +134,12 @@ mod tests {
             machine.apply(&at, command);
             machine.state().clone()
         };
+
         let id = |nth: usize| format!("{nth:03}");
         for nth in 0..LEASES {
             apply(0, RouterCommand::register_service(id(nth), "sink", "e"));
         }
+
         let mut before = 0;
         for second in 1..100 {
             // A tenth renews in each second, but for one service.
@@ -142,10 +148,12 @@ mod tests {
                 let service_id = id(nth);
                 state = apply(second, RouterCommand::RenewLease { service_id });
             }
+
             let expected =
                 (second > 30).then(|| RouterCommand::ExpireLeases { sidecars: Vec::new(), services: vec![id(7)] });
             let now_us = second as u64 * 1_000_000;
             assert_eq!(search.expire_command(&state, now_us), expected, "{second}");
+
             let passed = search.passed.as_ref().map(|(_, id)| id.parse::<usize>());
             let passed = passed.map_or(LEASES, |nth| nth.expect("a number") + 1);
             if second > 1 {

@@ -55,6 +55,7 @@ impl Store<'_> {
         if !self.state.services.contains_key(service) {
             return Err(not_found("service", service));
         }
+
         let groups = &self.state.groups;
         match groups.get(group_id) {
             Some(old) if old.members.is_empty() && *old.stage_id != *stage => {
@@ -69,6 +70,7 @@ impl Store<'_> {
             }
             _ => {}
         }
+
         self.join(service, group_id, stage)
     }
 
@@ -77,6 +79,7 @@ impl Store<'_> {
             return Err(not_found("service", service));
         };
         let service = service.clone();
+
         let old = self.state.groups.get(group_id);
         if let Some(old) = old {
             if *old.stage_id != *stage {
@@ -89,6 +92,7 @@ impl Store<'_> {
         } else {
             within("groups", self.state.groups.len() + 1, limits::MAX_GROUPS)?;
         }
+
         let retired = self.state.coordination.retired.get(&bucket(group_id));
         let empty = || GroupState {
             group_id: group_id.into(),
@@ -100,10 +104,12 @@ impl Store<'_> {
             revision: 0,
         };
         let mut group = old.map_or_else(empty, |old| GroupState::clone(old));
+
         within("members", group.members.len() + 1, limits::MAX_MEMBERS)?;
         group.members.insert(service.clone(), Arc::from([]));
         group.generation += 1;
         group.revision = self.state.clock.index;
+
         let output = joined(&group, &service);
         self.put_group(group);
         applied(output)
@@ -136,6 +142,7 @@ impl Store<'_> {
         let Some(old) = self.state.groups.get(group_id).cloned() else {
             return Err(not_found("group", group_id));
         };
+
         assignments.values_mut().for_each(|list| list.sort_unstable());
         let current = old.generation;
         if generation == current && generation == old.assigned_generation {
@@ -151,6 +158,7 @@ impl Store<'_> {
         if current.checked_add(1) != Some(generation) {
             return Err(Rejection::StaleGeneration { current });
         }
+
         let mut group = GroupState {
             generation,
             assigned_generation: generation,
@@ -163,6 +171,7 @@ impl Store<'_> {
                 return Err(Rejection::NotMember { id: id.clone() });
             }
         }
+
         for (member, own) in &old.members {
             let partitions = assignments.remove(&**member).unwrap_or_default();
             for &partition in &partitions {
@@ -174,6 +183,7 @@ impl Store<'_> {
                 group.members.insert(member.clone(), partitions.into());
             }
         }
+
         self.put_group(group);
         applied(CommandOutput::Generation { generation })
     }
@@ -198,6 +208,7 @@ impl Store<'_> {
         let Some(number) = number else {
             return Err(not_found("group", group_id));
         };
+
         let group = &indexes.groups[number];
         let owner = || match known {
             Some(known) => known.owner(group, partition),
@@ -216,6 +227,7 @@ impl Store<'_> {
             let current = group.generation;
             return Err(Rejection::FenceRequired { current });
         }
+
         self.room_for_group_offsets(iter::once(key))?;
         let raised = self.raise_group_offset(&key, entry, number, offset, rewind);
         let changed = raised.map_err(|current| Rejection::Behind { current })?;
@@ -234,12 +246,14 @@ impl Store<'_> {
         };
         let group = &self.hash_indexes.groups[number];
         fence_generation(group, generation)?;
+
         let all = || offsets.iter().flat_map(|(source, list)| list.iter().map(move |each| (source, each)));
         for (_, (partition, _)) in all() {
             fence_owner(group.owners.get(partition), service, *partition)?;
         }
         let keys = all().map(|(source, (partition, _))| GroupKey(group_id, source, *partition));
         self.room_for_group_offsets(keys)?;
+
         let mut behind = Vec::new();
         let mut changed = false;
         for (source, (&partition, &offset)) in all() {
@@ -252,6 +266,7 @@ impl Store<'_> {
                 }
             }
         }
+
         let output = CommandOutput::GroupOffsets { behind };
         outcome(changed, output)
     }

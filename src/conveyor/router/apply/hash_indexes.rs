@@ -91,12 +91,14 @@ impl HashIndexes {
         let mut indexes = Self::default();
         let hasher = &mut RecordHasher::default();
         let checkpoints = &state.checkpoints;
+
         for group in state.groups.values() {
             indexes.put_group(group);
         }
         for (key, slot) in checkpoints.source_offsets.slots() {
             indexes.add_partition(PartitionRecord::Offset, key.clone(), slot, hasher);
         }
+
         for (key, slot) in checkpoints.watermarks.slots() {
             let entry = indexes.add_partition(PartitionRecord::Watermark, key.clone(), slot, hasher);
             indexes.sources[entry.owner].insert(key.partition, checkpoints.watermarks.at(slot));
@@ -105,6 +107,7 @@ impl HashIndexes {
             let number = indexes.source_number(source);
             indexes.sources[number].slot = Some(slot);
         }
+
         for (key, slot) in checkpoints.group_offsets.slots() {
             let Some(group) = indexes.groups.find(&*key.group_id) else {
                 return Err(format!("offset of unknown group {:?}", key.group_id));
@@ -191,6 +194,7 @@ impl HashIndexes {
                 ProgressKey::Watermark(key.clone()),
             ),
         };
+
         let feed_number = self.progress_keys.add(feed_key);
         let entry = Entry { slot, key_digest, owner, feed_number };
         index.add(key, entry);
@@ -235,6 +239,7 @@ impl HashIndexes {
         }
         source.insert(partition, new);
         let now = source.slowest().unwrap_or(new.of(partition));
+
         match source.slot {
             None => {
                 let slot = slowest.insert(self.sources.key(number).clone(), now.partition);
@@ -256,6 +261,7 @@ impl HashIndexes {
         let Ok(anew) = Self::rebuild(state) else {
             return false;
         };
+
         fn same<K: std::hash::Hash + Eq, T, O: PartialEq>(
             (one, one_owners): (&HashIndex<K, T>, &HashIndex<Id, O>),
             (other, other_owners): (&HashIndex<K, T>, &HashIndex<Id, O>),
@@ -270,6 +276,7 @@ impl HashIndexes {
                     })
                 })
         }
+
         let (sources, groups) = (&self.sources, &self.groups);
         same((&self.source_offsets, sources), (&anew.source_offsets, &anew.sources), |entry| *entry)
             && same((&self.watermarks, sources), (&anew.watermarks, &anew.sources), |entry| *entry)

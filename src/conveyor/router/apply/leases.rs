@@ -11,6 +11,7 @@ impl Store<'_> {
     pub(super) fn expire(&mut self, sidecars: &[String], services: &[String]) -> Applied {
         let active_us = self.state.clock.active_us();
         self.changes.set_cause(Cause::Expired);
+
         let mut gone_sidecars = Vec::new();
         let mut gone_services = Vec::new();
         for id in sidecars.iter().collect::<BTreeSet<_>>() {
@@ -22,6 +23,7 @@ impl Store<'_> {
                 gone_services.extend(removed.services);
             }
         }
+
         for id in services.iter().collect::<BTreeSet<_>>() {
             let service = self.state.services.get(id.as_str());
             let last = service.and_then(|service| service.deadline_us());
@@ -31,6 +33,7 @@ impl Store<'_> {
                 gone_services.push(service);
             }
         }
+
         let changed = !gone_sidecars.is_empty() || !gone_services.is_empty();
         let output = CommandOutput::Expired { sidecars: gone_sidecars, services: gone_services };
         outcome(changed, output)

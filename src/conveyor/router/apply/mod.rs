@@ -62,6 +62,7 @@ impl Store<'_> {
         if let Some(command) = command.frequent() {
             return self.apply_frequent(&command);
         }
+
         self.use_level(command.feature_level());
         match command {
             C::RegisterService { .. }

@@ -68,6 +68,7 @@ impl Store<'_> {
         if new.offset < old.offset && !rewind {
             return Err(old.offset);
         }
+
         *offsets.at_mut(entry.slot) = new;
         self.exchange_offset(entry, Some(old), new);
         Ok(true)
@@ -106,6 +107,7 @@ impl Store<'_> {
             let global = self.new_watermark(source, partition, new);
             return Ok((new, Some(global)));
         };
+
         let watermarks = &mut self.state.checkpoints.watermarks;
         let old = *watermarks.at(entry.slot);
         if position < old.position {
@@ -115,6 +117,7 @@ impl Store<'_> {
         if (position, event_time) == (old.position, old.event_time) {
             return Ok((old, None));
         }
+
         let new = Watermark { position, event_time, revision };
         *watermarks.at_mut(entry.slot) = new;
         let global = self.exchange_watermark(entry, partition, Some(&old), &new);
@@ -130,12 +133,14 @@ impl Store<'_> {
         let known = &self.state.checkpoints;
         room("source_offsets", &known.source_offsets, source, offsets.keys())?;
         room("watermarks", &known.watermarks, source, watermarks.keys())?;
+
         let mut behind = Vec::new();
         let mut changed = false;
         let mut note = |raised, partition, watermark| match raised {
             Ok(raised) => changed |= raised,
             Err(current) => behind.push(Behind { source_id: source.into(), partition, watermark, current }),
         };
+
         for (&partition, &offset) in offsets {
             let raised = self.raise_source_offset(source, partition, offset, false);
             note(raised, partition, false);
@@ -146,6 +151,7 @@ impl Store<'_> {
             let raised = self.raise_watermark(source, partition, position, event_time);
             note(raised.map(|(_, global)| global.is_some()), partition, true);
         }
+
         let output = CommandOutput::SourceReported { behind, global: self.state.global_watermark(source) };
         outcome(changed, output)
     }
@@ -163,10 +169,12 @@ impl Store<'_> {
                 revision: old.revision,
             });
         }
+
         let others = self.state.checkpoint_bytes - old.map_or(0, |old| old.size());
         if others + new.size() > limits::MAX_CHECKPOINTS {
             return Err(Rejection::LimitExceeded { which: "checkpoints".into(), limit: limits::MAX_CHECKPOINTS });
         }
+
         let output = CommandOutput::CheckpointSaved { created_at_ms: new.created_at_ms, revision: new.revision };
         self.put_checkpoint(new);
         applied(output)

@@ -35,6 +35,7 @@ impl Store<'_> {
             };
         }
         within("pipelines", self.state.pipelines.len() + 1, limits::MAX_PIPELINES)?;
+
         let time_ms = self.state.clock.time_ms();
         self.put_pipeline(PipelineState {
             pipeline_id,
@@ -53,6 +54,7 @@ impl Store<'_> {
         let Some(old) = self.state.pipelines.get(id.as_str()).cloned() else {
             return Err(not_found("pipeline", id));
         };
+
         let current = old.version;
         // Before the version: a repeated update succeeds if the first one did.
         if *old.config == *config {
@@ -61,6 +63,7 @@ impl Store<'_> {
         if expected.is_some_and(|expected| expected != current) {
             return Err(Rejection::VersionMismatch { current });
         }
+
         let version = current + 1;
         self.put_pipeline(PipelineState {
             config: config.into(),

@@ -52,6 +52,7 @@ impl Store<'_> {
         if old.is_some_and(|old| old.placement == placement) {
             return unchanged(CommandOutput::None);
         }
+
         if old.is_none() {
             // The placement of a deleted pipeline stays until its sidecars have heard of that.
             within("placements", placements.len() + 1, 2 * limits::MAX_PIPELINES)?;
@@ -62,6 +63,7 @@ impl Store<'_> {
                 return Err(not_found("sidecar", id));
             }
         }
+
         self.put_placement(pipeline, placement);
         outcome(true, CommandOutput::None)
     }
@@ -136,6 +138,7 @@ impl Store<'_> {
                 changed.insert(sidecar);
             }
         }
+
         let users = self.state.coordination.indexes.pool_users.of(pool);
         let users: Vec<_> = users.filter_map(|pipeline| self.placed(pipeline)).collect();
         for (pipeline, placed) in users {
@@ -148,6 +151,7 @@ impl Store<'_> {
     fn leave_pool<'a>(&mut self, pool: &Id, left: impl IntoIterator<Item = &'a str>) -> BTreeSet<Id> {
         let before = self.state.coordination.pools.get(pool).cloned().unwrap_or_default();
         let left: BTreeMap<&Id, &PoolMember> = left.into_iter().filter_map(|id| before.get_key_value(id)).collect();
+
         let mut changed = BTreeSet::new();
         let len = (before.len() - left.len()) as u32;
         let mut last = before.iter().filter(|(id, member)| member.slot >= len && !left.contains_key(id));
@@ -175,11 +179,13 @@ impl Store<'_> {
         if !members.is_empty() {
             records.pools.insert(pool.clone(), members);
         }
+
         match (&old, &new) {
             (None, Some(_)) => records.indexes.pools_of.add(sidecar, pool),
             (Some(_), None) => records.indexes.pools_of.take(sidecar, pool),
             _ => {}
         }
+
         let mut hash = |member| self.hasher.pool_member(pool, sidecar, &member);
         let gone = old.map_or(0, &mut hash);
         let new = new.map_or(0, &mut hash);

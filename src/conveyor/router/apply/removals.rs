@@ -56,6 +56,7 @@ impl Store<'_> {
             C::DeleteServiceCheckpoint { service_id } => self.delete_checkpoint(&service_id),
             _ => false,
         };
+
         self.hash_indexes.compact(self.state);
         outcome(changed, CommandOutput::None)
     }

@@ -52,6 +52,7 @@ impl Store<'_> {
         let Some(group) = self.state.groups.get(group_id).cloned() else {
             return Err(not_found("group", group_id));
         };
+
         let earlier = self.state.coordination.revocations.get(group_id);
         let is_held = |partition| !self.state.is_released_by(rule, &group, partition);
         // The partitions that stay with an owner that is to lose them.
@@ -62,6 +63,7 @@ impl Store<'_> {
                 group.owners.iter().filter(|(partition, _)| !listed.contains(partition) && is_held(**partition));
             staying.extend(dropped.map(|(partition, owner)| (*partition, owner)));
         }
+
         let mut assignments = wanted;
         for (member, partitions) in &mut assignments {
             partitions.retain(|&partition| {
@@ -71,12 +73,14 @@ impl Store<'_> {
                 other.is_none()
             });
         }
+
         let mut revoked = BTreeMap::new();
         for (partition, owner) in staying {
             let since_us = earlier.and_then(|all| all.get(&partition)).copied();
             revoked.insert(partition, since_us.unwrap_or(self.state.active_us()));
             assignments.entry(owner.into()).or_default().push(partition);
         }
+
         let outcome = self.assign_partitions(group_id, assignments, generation)?;
         if matches!(outcome, Outcome::Applied(_)) {
             self.set_revocations(&group.group_id, revoked);

@@ -38,6 +38,7 @@ impl Store<'_> {
                     None => Err(not_found("sidecar", id)),
                 };
                 let sidecar_id = sidecar_id.map(stored).transpose()?;
+
                 let service_id = Id::from(service_id);
                 self.register_service(ServiceState {
                     service_name: if service_name.is_empty() { service_id.clone() } else { service_name.into() },
@@ -84,12 +85,14 @@ impl Store<'_> {
             self.put_service(new);
             return applied(output);
         };
+
         let again = ServiceState { registered_at_ms: old.registered_at_ms, ..new };
         let same = ServiceState { health: old.health, revision: old.revision, lease: old.lease, ..again.clone() }
             == *old
             && old.lease.lease_ms == again.lease.lease_ms;
         // A new health is a change of the record, a renewed lease is not.
         let revision = if same && old.health == again.health { old.revision } else { again.revision };
+
         let output = CommandOutput::ServiceRegistered { lease_ms: again.lease.lease_ms, revision, replaced: true };
         self.put_service(ServiceState { revision, ..again });
         outcome(!same, output)

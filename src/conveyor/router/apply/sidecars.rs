@@ -53,10 +53,12 @@ impl Store<'_> {
             self.put_sidecar(new);
             return applied(output);
         };
+
         if is_same(&old, &new) {
             self.renew_sidecar(&new.sidecar_id, None);
             return unchanged(registered(&old, Vec::new()));
         }
+
         if !has_same_services(&old, &new) {
             self.withdraw(&new.sidecar_id);
         }
@@ -70,6 +72,7 @@ impl Store<'_> {
             timestamp: old.timestamp,
             ..new
         };
+
         let output = registered(&new, dropped);
         self.put_sidecar(new);
         applied(output)
@@ -91,6 +94,7 @@ impl Store<'_> {
         let sidecar = self.sidecar(id)?;
         self.withdraw(id);
         self.take_sidecar(id);
+
         let why = self.changes.set_cause(Cause::Cascade);
         let services: Vec<Id> = self.state.indexes.services_by_sidecar.of(id).cloned().collect();
         let mut groups = BTreeSet::new();
@@ -100,6 +104,7 @@ impl Store<'_> {
             }
         }
         self.changes.set_cause(why);
+
         let removed = Deregistered {
             services,
             groups: groups.into_iter().collect(),
@@ -116,6 +121,7 @@ impl Store<'_> {
             let Some(sidecar) = self.state.sidecars.get(&**sidecar_id) else {
                 continue;
             };
+
             let goes_there = |stage: &StageAssignment| match &stage.target {
                 StageTarget::Remote { sidecar_id, .. } => sidecar_id == id,
                 StageTarget::Local { .. } => false,
@@ -157,6 +163,7 @@ impl Store<'_> {
                 self.set_health(service, health);
             }
         }
+
         let Some(sidecar) = self.sidecar(id) else {
             return;
         };
@@ -180,12 +187,14 @@ impl Store<'_> {
         if let Some(twice) = stages.iter().find(|stage| !seen.insert(&stage.stage_id)) {
             return Err(Rejection::Duplicate { kind: "stage", id: twice.stage_id.clone() });
         }
+
         let unknown_targets = self.unknown_targets(&stages);
         if let Some(old) = sidecar.assignments.get(pipeline_id.as_str())
             && old.stages == stages
         {
             return unchanged(CommandOutput::PipelineAssigned { revision: old.revision, unknown_targets });
         }
+
         let mut new = SidecarState::clone(&sidecar);
         let revision = self.state.clock.index;
         let stored = self.state.pipelines.get_key_value(pipeline_id.as_str());
@@ -194,6 +203,7 @@ impl Store<'_> {
         new.assignments.insert(pipeline_id.clone(), Arc::new(assignment));
         within("assignments", new.assignments.len(), limits::MAX_ASSIGNMENTS)?;
         new.assignments_revision = revision;
+
         self.take_placement(&pipeline_id);
         self.put_sidecar(new);
         applied(CommandOutput::PipelineAssigned { revision, unknown_targets })
@@ -263,6 +273,7 @@ fn keep_assignments(old: &SidecarState, services: &[SidecarService]) -> (Ordered
         StageTarget::Local { endpoint } => withdrawn.contains(endpoint.as_str()),
         StageTarget::Remote { .. } => false,
     };
+
     let mut assignments = old.assignments.clone();
     let mut dropped = Vec::new();
     for (pipeline, assignment) in &old.assignments {

@@ -179,6 +179,7 @@ impl Store<'_> {
         let Some(sidecar) = self.state.sidecars.get_mut(id).map(Arc::make_mut) else {
             return;
         };
+
         let gone = self.hasher.sidecar(sidecar);
         sidecar.assignments_revision = self.state.clock.index;
         let old = match new.clone() {
@@ -186,6 +187,7 @@ impl Store<'_> {
             None => sidecar.assignments.remove(pipeline),
         };
         let added = self.hasher.sidecar(sidecar);
+
         self.exchange(gone, added);
         self.exchange_assignment(id, pipeline, old.as_deref(), new.as_deref());
     }
@@ -203,6 +205,7 @@ impl Store<'_> {
             let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
             self.changes.delete(key);
         }
+
         // A new placement changes only the revision of most tables.
         if old.map(|assignment| &assignment.stages) == new.map(|assignment| &assignment.stages) {
             return;
@@ -225,6 +228,7 @@ impl Store<'_> {
         };
         let before = names(old);
         let after = names(new);
+
         for name in before.difference(&after) {
             let gone = self.hasher.location(name, id);
             self.exchange(gone, 0);
@@ -238,6 +242,7 @@ impl Store<'_> {
                 locations.remove(&**name);
             }
         }
+
         for name in after.difference(&before) {
             let new = self.hasher.location(name, id);
             self.exchange(0, new);
@@ -269,9 +274,11 @@ impl Store<'_> {
         self.changes.put_record(&*new);
         self.hash_indexes.put_group(&new);
         let old = self.state.groups.insert(id.clone(), new.clone());
+
         let gone = old.as_ref().map_or(0, |old| self.hasher.group(old));
         let added = self.hasher.group(&new);
         self.exchange(gone, added);
+
         let none = OrderedMap::new();
         let before = old.as_ref().map_or(&none, |old| &old.members);
         for (member, partitions) in changed(before, &new.members) {
@@ -284,6 +291,7 @@ impl Store<'_> {
             self.exchange(0, added);
             self.state.indexes.memberships.add(member, &id);
         }
+
         if let Some(old) = &old {
             self.end_revocations(old, &new);
         }

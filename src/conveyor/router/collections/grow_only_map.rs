@@ -208,19 +208,23 @@ mod tests {
         for number in (0..1000_u32).rev() {
             assert_eq!(map.insert(Id::from(format!("{number:04}")), number), 999 - number);
         }
+
         let before = map.clone();
         assert_eq!(*map.at(499), 500);
         *map.at_mut(499) = 7;
         *map.at_mut(498) = 8;
         assert_ne!(map, before);
+
         map.insert("1000".into(), 9);
         assert_eq!((before.len(), before["0500"], before["0501"]), (1000, 500, 501));
         assert_eq!((map.len(), map["0500"], map["0501"]), (1001, 7, 8));
         assert_eq!((map.get("1000"), before.get("1000")), (Some(&9), None));
         assert_ne!(map, before);
+
         assert!(map.iter().map(|(key, _)| key).is_sorted());
         let some = map.range(Id::from("0499")..Id::from("0502"));
         assert_eq!(some.map(|(_, value)| *value).collect::<Vec<_>>(), [499, 7, 8]);
+
         let mut again = GrowOnlyMap::default();
         before.iter().for_each(|(key, value)| _ = again.insert(key.clone(), *value));
         assert_eq!(again, before, "for any order of insertion");
@@ -233,11 +237,13 @@ mod tests {
         for number in 0..count {
             assert_eq!(values.push(number), number);
         }
+
         let before = values.clone();
         for number in [0, 63, 64, 4095, 4096, count - 1] {
             *values.at_mut(number) = 7;
             assert_eq!((values[number], before[number]), (7, number));
         }
+
         assert_eq!(values.push(8), count);
         let shared = |number| {
             let (block, chunk, _) = locate(number);

@@ -117,6 +117,7 @@ mod tests {
         for number in 0..3000 {
             assert_eq!(index.add(key(number), number + 1), number);
         }
+
         for number in 0..3000 {
             let GroupPartition { group_id, source_id, partition } = key(number);
             let found = index.find(&GroupKey(&group_id, &source_id, partition));
@@ -126,6 +127,7 @@ mod tests {
             assert_eq!(index.find(&other), None);
             index[number] = 7;
         }
+
         assert!(index.all().iter().all(|(_, entry)| *entry == 7));
     }
 

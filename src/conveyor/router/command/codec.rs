@@ -32,6 +32,7 @@ pub(crate) fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), C
     if let Some(frequent) = command.frequent() {
         return encode_frequent(&frequent, out);
     }
+
     command.validate()?;
     let message = command.to_message();
     let len = message.encoded_len();
@@ -45,6 +46,7 @@ pub(crate) fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), C
             ),
         });
     }
+
     out.reserve(ENVELOPE + len);
     out.extend_from_slice(&[VERSION, 0]);
     message.encode(out).map_err(|cause| CommandError { field: command.name().into(), why: cause.to_string() })

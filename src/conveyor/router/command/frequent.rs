@@ -161,6 +161,7 @@ impl<'a> FrequentCommand<'a> {
         } else {
             None
         };
+
         message.end(read?)
     }
 }
@@ -193,6 +194,7 @@ mod tests {
         let ids = ["s", "é/%", &"a".repeat(117), &"b".repeat(300)].map(ToOwned::to_owned);
         let time = |seconds, nanos| Some(EventTime { seconds, nanos });
         let times = [None, time(0, 0), time(1_700_000_000, 999_999_999), time(-1, 0)];
+
         let mut all = Vec::new();
         for (nth, id) in ids.iter().cycle().take(28).enumerate() {
             let (number, partition) = (NUMBERS[nth % NUMBERS.len()], nth as u32 / 2);
@@ -253,6 +255,7 @@ mod tests {
                     let Some(read) = FrequentCommand::read(bytes) else {
                         continue;
                     };
+
                     read_here += 1;
                     let prosts = proto::RouterCommand::decode(bytes).expect("prost reads it");
                     let prosts = RouterCommand::try_from(prosts).expect("a command");
@@ -260,6 +263,7 @@ mod tests {
                 }
             }
         }
+
         assert!(read_here > 1000, "{read_here}");
     }
 }

@@ -125,6 +125,7 @@ fn source_offsets(f: &mut Fields, name: &'static str) -> BTreeMap<String, BTreeM
             Some((source.to_owned(), BTreeMap::from([offset])))
         }
     });
+
     let mut all: BTreeMap<String, BTreeMap<u32, u64>> = BTreeMap::new();
     for (source, offsets) in flat.into_values() {
         all.entry(source).or_default().extend(offsets);

@@ -212,6 +212,7 @@ impl Fields {
             self.note(format!("{name}: must be an array"));
             return Vec::new();
         };
+
         let mut list = Vec::with_capacity(items.len());
         for (nth, item) in items.into_iter().enumerate() {
             let object = match item {
@@ -222,6 +223,7 @@ impl Fields {
                     continue;
                 }
             };
+
             let mut fields = Fields::new(object);
             list.push(read(&mut fields));
             if let Err(why) = fields.finish() {
@@ -241,6 +243,7 @@ impl Fields {
         let Some(value) = self.take(&[name]) else {
             return T::default();
         };
+
         let parts = match value {
             Value::Object(object) if object.len() == 1 => object.into_iter().next(),
             _ => None,
@@ -249,6 +252,7 @@ impl Fields {
             self.note(format!("{name}: must be {what}"));
             return T::default();
         };
+
         let mut fields = Fields::new(body);
         let Some(read) = read(&key, &mut fields) else {
             self.note(format!("{name}: must be {what}"));
@@ -305,6 +309,7 @@ pub(super) fn event_time(value: Value) -> Option<EventTime> {
             nanos: nanos.rem_euclid(1_000_000_000).try_into().ok()?,
         });
     }
+
     let Value::Object(mut object) = value else {
         return None;
     };

@@ -50,6 +50,7 @@ impl Serialize for Line {
             #[serde(skip_serializing_if = "Option::is_none")]
             at_ms: Option<u64>,
         }
+
         #[derive(Serialize)]
         struct Noop {
             #[serde(rename = "Noop")]
@@ -57,6 +58,7 @@ impl Serialize for Line {
             #[serde(skip_serializing_if = "Option::is_none")]
             at_ms: Option<u64>,
         }
+
         let at_ms = self.at_ms;
         match &self.command {
             // `Noop` alone serializes as a string, which has no room for the time.
@@ -111,6 +113,7 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
             Some(fields::unsigned(&value).ok_or_else(|| LineError::new("at_ms: must be a number of milliseconds"))?)
         }
     };
+
     let mut entries = object.into_iter();
     let (Some((name, body)), None) = (entries.next(), entries.next()) else {
         return Err(LineError::new(SHAPE));
@@ -119,18 +122,21 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
         let near = suggestion(&name, NAMES.iter().copied());
         return Err(LineError::new(format!("unknown command \"{name}\"{near}")));
     };
+
     let named = |why: String| LineError::new(format!("{name}: {why}"));
     let body = match body {
         Value::Object(body) => body,
         Value::Null => Map::new(),
         _ => return Err(named("its fields must be an object".into())),
     };
+
     let mut fields = Fields::new(body);
     if name == "UpdatePipeline" {
         fields.require("config", false);
     }
     let name = if name == "AdvanceWatermark" && fields.flag("rewind") { "ResetWatermark" } else { name };
     let command = RouterCommand::from_fields(name, &mut fields);
+
     fields.finish().map_err(named)?;
     command.validate().map_err(|error| named(error.to_string()))?;
     Ok(Line { command, at_ms })

@@ -41,6 +41,7 @@ impl Serialize for Checkpoints {
             let group = groups.entry(&key.group_id).or_default();
             group.entry(&key.source_id).or_default().insert(key.partition, value);
         }
+
         let mut form = serializer.serialize_struct("Checkpoints", 4)?;
         form.serialize_field("source_offsets", &offsets)?;
         form.serialize_field("watermarks", &watermarks)?;

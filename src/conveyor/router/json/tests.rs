@@ -41,12 +41,14 @@ fn errors_name_command_and_field() {
     assert_eq!(service(",\"zzz\":{}"), "RegisterService: unknown field \"zzz\"");
     assert_eq!(service(",\"lease_ms\":5"), "RegisterService: lease_ms: must be 0 (never expires) or 1000 to 604800000");
     assert_eq!(service(",\"labels\":{\"a\":1}"), "RegisterService: labels: must be an object of strings");
+
     assert_eq!(error("{\"RenewLease\":{}}"), "RenewLease: missing field \"service_id\"");
     assert_eq!(
         error("{\"RenewLease\":{\"service_idd\":\"a\"}}"),
         "RenewLease: unknown field \"service_idd\" (did you mean \"service_id\"?)"
     );
     assert_eq!(error("{\"RenewLeese\":{}}"), "unknown command \"RenewLeese\" (did you mean \"RenewLease\"?)");
+
     let long = "x".repeat(513);
     assert_eq!(
         error(&format!("{{\"RenewLease\":{{\"service_id\":\"{long}\"}}}}")),
@@ -64,6 +66,7 @@ fn errors_name_command_and_field() {
         error("{\"UpdateServiceHealth\":{\"service_id\":\"s\",\"health\":\"fine\"}}"),
         "UpdateServiceHealth: health: must be healthy, degraded, unhealthy or unknown"
     );
+
     let cut = error("{\"RenewLease\":");
     assert!(cut.starts_with("not a JSON value") && cut.ends_with(" at column 14"), "{cut}");
     assert!(error("[]").starts_with("must be one command"));
@@ -91,6 +94,7 @@ fn upstreams_spellings_are_aliases() {
         command("{\"RevokePipelineFromSidecar\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\"}}"),
         RouterCommand::revoke_pipeline("p", "s")
     );
+
     let sidecar = command(
         "{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\
          \"local_services\":[\"a\",{\"service_name\":\"b\",\"service_type\":\"SERVICE_TYPE_SOURCE\"}]}}",
@@ -102,6 +106,7 @@ fn upstreams_spellings_are_aliases() {
         error("{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\"services\":[],\"local_services\":[]}}")
             .contains("stated twice")
     );
+
     let checkpoint = |offsets: &str| {
         command(&format!(
             "{{\"SaveServiceCheckpoint\":{{\"service_id\":\"s\",\"checkpoint_id\":\"c\",\
@@ -123,6 +128,7 @@ fn bytes_numbers_and_times_have_several_forms() {
     assert_eq!(config("[0,1,255]"), [0, 1, 255]);
     assert_eq!(config("{\"b\": [1, 2]}"), b"{\"b\":[1,2]}");
     assert!(error("{\"CreatePipeline\":{\"pipeline_id\":\"p\",\"config\":[256]}}").contains("config"));
+
     let time = |form: &str| match command(&format!(
         "{{\"AdvanceWatermark\":{{\"source_id\":\"s\",\"partition\":\"1\",\
          \"position\":\"18446744073709551615\",\"event_time\":{form}}}}}"
@@ -182,6 +188,7 @@ fn printing_round_trips() {
             rewind: true,
         },
     ];
+
     for original in all {
         let printed = serde_json::to_string(&original).expect("prints");
         assert_eq!(command(&printed), original, "{printed}");
@@ -199,6 +206,7 @@ fn a_value_of_a_wrong_form_is_an_error_and_no_default() {
     let mark = r#"{"ReportSource":{"source_id":"s","watermarks":{"0":@}}}"#;
     let time = &*mark.replace('@', r#"{"position":1,"event_time":@}"#);
     let members = r#"{"AssignPartitions":{"group_id":"g","generation":1,"assignments":@}}"#;
+
     for (line, good, wrong) in [
         (stages, "null", r#""a" [1]"#),
         (target, r#"{"Local":{}}"#, r#"1 {"Far":{}} {"Local":{"a":1}} {"Local":{},"Remote":{}}"#),

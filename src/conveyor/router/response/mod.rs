@@ -404,6 +404,7 @@ mod tests {
         let (id, kinds) = ("shop/\u{e9}\"".to_owned(), KINDS);
         let about = kinds.map(|kind| Rejection::NotFound { kind, id: id.clone() });
         let mut all: Vec<_> = about.into_iter().map(Outcome::Rejected).collect();
+
         all.extend([
             Outcome::Applied(CommandOutput::None),
             Outcome::Applied(CommandOutput::Health { previous: Health::Degraded }),

@@ -55,6 +55,7 @@ impl RouterResponse {
             .number(3, self.time_ms)
             .number(4, self.duplicate.into())
             .number(5, matches!(self.outcome, Outcome::Unchanged(_)).into());
+
         match &self.outcome {
             Outcome::Applied(output) | Outcome::Unchanged(output) => {
                 fields.number(6, output_number(output)?.into()).message(7, |answer| output.write(answer.0))
@@ -71,6 +72,7 @@ impl RouterResponse {
         if bytes.starts_with(b"{") {
             return serde_json::from_slice(bytes).ok();
         }
+
         let message = PeerResponse::decode(bytes).ok()?;
         let outcome = match (message.answer, message.unchanged) {
             (Some(answer), false) => Outcome::Applied(output(message.output, answer)?),
@@ -222,11 +224,13 @@ mod tests {
         };
         let bytes = [8, 9, 16, 2, 24, 5, 48, 8, 58, 2, 56, 7];
         assert_eq!(response.to_peer().as_deref(), Some(&bytes[..]));
+
         let json = br#"{"index":9,"term":2,"time_ms":5,"duplicate":false,
             "outcome":{"Applied":{"Offset":{"current":7}}}}"#;
         for sent in [&bytes[..], json] {
             assert_eq!(RouterResponse::from_peer(sent), Some(response.clone()));
         }
+
         let newer = [8, 9, 48, 99, 58, 0];
         for unread in [&newer[..], &bytes[..11], &[]] {
             assert_eq!(RouterResponse::from_peer(unread), None);

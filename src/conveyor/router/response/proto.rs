@@ -113,6 +113,7 @@ mod tests {
                 CommandOutput::Watermark { own, global: GlobalWatermark { event_time: None, ..own } },
             ]);
         }
+
         for output in all {
             let mut written = Vec::new();
             output.write(&mut written);

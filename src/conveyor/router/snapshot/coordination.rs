@@ -28,6 +28,7 @@ pub(super) fn records(coordination: &Coordination) -> Vec<Level2Record> {
             })
         })
     });
+
     let draining = coordination.draining.keys().map(|id| Record::Draining(id.into()));
     let revocations = coordination.revocations.iter().map(|(group, partitions)| {
         Record::Revocations(proto::Revocations { group_id: group.into(), partitions: BTreeMap::clone(partitions) })
@@ -48,6 +49,7 @@ pub(super) fn records(coordination: &Coordination) -> Vec<Level2Record> {
     let holders = coordination.endpoint_holders.iter().map(|(address, sidecar)| {
         Record::EndpointHolder(proto::EndpointHolder { address: address.into(), sidecar_id: sidecar.into() })
     });
+
     let all = placements.chain(members).chain(deliveries(coordination));
     let all = all.chain(draining).chain(revocations).chain(names);
     let record = |record| Level2Record { record: Some(record) };

@@ -157,6 +157,7 @@ impl Indexes {
                 indexes.assignment(&sidecar.sidecar_id, assignment, Pairs::add);
             }
         }
+
         let mut slowest = BTreeMap::new();
         for (key, watermark) in state.checkpoints.watermarks.iter() {
             let own = (watermark.event_time, key.partition);

@@ -150,10 +150,12 @@ impl RouterState {
             Some(LocationKey::Sidecar(id)) => (Some(Some(id.as_str())), None),
             Some(LocationKey::Service(id)) => (None, Some(id.as_str())),
         };
+
         let ids = offered.zip(self.service_locations.get(name));
         let ids = ids.into_iter().flat_map(|(after, ids)| entries_after(ids, after));
         let sidecars = ids.filter_map(|(id, ())| self.sidecars.get(&**id));
         let offered = sidecars.flat_map(move |sidecar| offers(sidecar, name));
+
         let ids = self.indexes.services_by_name.after(name, registered);
         let services = ids.filter_map(|id| self.services.get(&**id));
         offered.chain(services.map(|service| registration(service)))
@@ -224,6 +226,7 @@ impl RouterState {
                 }
             }
         }
+
         let newest = &self.checkpoints.service_checkpoints;
         // A checkpoint outlives its service.
         let is_service = |id: &&str| self.services.contains_key(*id) || newest.contains_key(*id);
@@ -236,6 +239,7 @@ impl RouterState {
             let inside = ["", namespace, namespace_of(name)];
             services.extend(found.filter(|id| namespace.is_empty() || inside.contains(&self.service_namespace(id))));
         }
+
         let stages: BTreeSet<&str> = names.into_iter().map(|(name, _)| name).collect();
         let checkpoints: Vec<_> = services.iter().filter_map(|service| newest.get(*service)).collect();
         let named = checkpoints.iter().flat_map(|checkpoint| checkpoint.source_offsets.keys());

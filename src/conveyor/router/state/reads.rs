@@ -119,6 +119,7 @@ impl RouterState {
             ("service_locations", self.service_locations.len()),
         ];
         let counts = counts.chain(derived);
+
         Summary {
             index: self.clock.index,
             term: self.clock.term,

@@ -55,6 +55,7 @@ impl<'a> Tables<'a> {
                 (true, true) => {}
             }
         }
+
         let mut own = BTreeMap::new();
         let mut slot = None;
         for source in &placement.sources {

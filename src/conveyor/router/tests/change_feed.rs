@@ -70,12 +70,14 @@ fn a_mirror_of_all_changes_equals_the_state() {
             changes.begin(index, context.time_us);
             let response = machine.apply_and_tell(&context, command.clone(), &mut changes);
             changes.end();
+
             // The state does not depend on whether changes are recorded.
             assert_eq!(response, unwatched.apply(&context, command));
             assert_eq!(machine.digest(), unwatched.digest());
             if matches!(response.outcome, Outcome::Rejected(_)) {
                 assert!(changes.is_empty(), "{:?}", changes.iter().collect::<Vec<_>>());
             }
+
             let keys: BTreeSet<_> = changes.iter().map(|change| change.key).collect();
             assert_eq!(keys.len(), changes.len(), "a record twice");
             for change in changes.iter() {
@@ -86,6 +88,7 @@ fn a_mirror_of_all_changes_equals_the_state() {
                 }
                 causes.insert(format!("{:?}", change.cause));
             }
+
             if index % 50 == 0 {
                 let state = scanned(machine.state(), "/", usize::MAX);
                 assert_eq!(all, state);
@@ -95,6 +98,7 @@ fn a_mirror_of_all_changes_equals_the_state() {
             }
         }
     }
+
     assert_eq!(causes.len(), 4, "{causes:?}");
 }
 
@@ -215,17 +219,20 @@ fn a_scan_finds_all_keys_of_a_prefix_in_pieces_of_any_size() {
         }
         lines.push(format!(r#"{{"SaveServiceCheckpoint":{{"service_id":"{id}","checkpoint_id":"c"}}}}"#));
     }
+
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let (machine, _) = router(&lines);
     let state = machine.state();
     let all = scanned(state, "/", usize::MAX);
     assert!(all.len() > 100, "{}", all.len());
+
     let mut prefixes = BTreeSet::from(["".to_owned(), "/nothing/".to_owned()]);
     for key in all.keys() {
         let ends = key.char_indices().map(|(at, _)| at).chain([key.len()]);
         prefixes.extend(ends.map(|end| key[..end].to_owned()));
         prefixes.insert(format!("{key}/"));
     }
+
     for prefix in prefixes {
         let mut expected = all.clone();
         expected.retain(|key, _| key.starts_with(&prefix));
@@ -254,11 +261,14 @@ fn changes_recorded_before_a_snapshot_is_restored_keep_their_keys() {
         changes.end();
         changes.clone()
     };
+
     tell(&mut machine, 1, "b");
     tell(&mut machine, 2, "a");
+
     let mut snapshot = Vec::new();
     machine.freeze().write(&mut snapshot).expect("written");
     machine.restore(&mut &snapshot[..]).expect("restored");
+
     let changes = tell(&mut machine, 3, "a");
     let keys: Vec<_> = changes.iter().map(|change| change.key).collect();
     let expected = ["b", "a", "a"].map(|source| format!("/offsets/source/{source}/0"));

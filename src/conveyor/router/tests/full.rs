@@ -28,6 +28,7 @@ fn nearly_fill(state: &mut RouterState, which: &str) -> usize {
         "checkpoints" => MAX_CHECKPOINTS as usize,
         _ => MAX_OFFSETS,
     };
+
     let (count, progress, id) = (limit - 1, &mut state.checkpoints, Id::from("~"));
     let source = |partition| SourcePartition { source_id: id.clone(), partition };
     let group = |partition| GroupPartition { group_id: id.clone(), source_id: id.clone(), partition };

@@ -26,6 +26,7 @@ impl Checked {
         let command = json::parse_line(line).expect(line).expect("one").command;
         let printed = serde_json::to_string(&command).expect("prints");
         assert_eq!(json::parse_line(&printed).expect(line).expect("one").command, command);
+
         let mut payload = Vec::new();
         RouterStateMachine::encode(&command, &mut payload).expect(line);
         let index = self.state().index() + 1;
@@ -34,6 +35,7 @@ impl Checked {
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_payload(&at, &payload, &mut changes);
         changes.end();
+
         for change in changes.iter() {
             match change.value {
                 Some(value) => self.watched.insert(change.key.into(), value.into()),
@@ -46,6 +48,7 @@ impl Checked {
             true
         });
         assert_eq!(self.watched, records, "{line}");
+
         assert!(self.machine.is_consistent(), "{line}");
         let mut restored = RouterStateMachine::new();
         restored.restore(&mut &*snapshot_of(&self.machine)).expect(line);
@@ -140,6 +143,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
             ));
             checked.state().active_us()
         };
+
         let [_, earlier, _, last] =
             [r#"{"m1":[1]}"#, wanted, r#"{"m1":[1]}"#, wanted].map(|assignments| assign(&mut checked, assignments));
         for (caller, told, owner) in [
@@ -154,6 +158,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
             assign(&mut checked, wanted);
             assert_eq!(checked.state().partition_owner("g", 1).map(|id| &**id), owner, "{caller}");
         }
+
         assert!(checked.state().coordination.revocations.is_empty());
     }
 }
@@ -189,6 +194,7 @@ fn a_renewal_sets_the_health_and_reports_each_change_of_the_groups() {
         assert_eq!(checked.state().services["m1"].health, Health::Degraded);
         (groups.len(), revision)
     };
+
     let joined = renew(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"mask"}}"#);
     let assigned = renew(SAMPLES.lines().nth(5).expect("the assignment"));
     assert!(joined.0 == 1 && joined < assigned);
@@ -214,6 +220,7 @@ fn released_commands_keep_the_tables_of_a_placement_in_step() {
         assert_eq!(state.sidecars_of("p").count(), holders, "{line}");
         assert_eq!(state.placement("p").is_some(), keeps_placement, "{line}");
     }
+
     let stale = SAMPLES.lines().nth(2).expect("the placement");
     assert_eq!(placed().rejects(stale), "VersionMismatch");
 }
@@ -246,6 +253,7 @@ fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
             let owner = |partition| checked.state().partition_owner("g", partition).map(String::from);
             [1, 2].map(|partition| owner(partition).unwrap_or_default())
         };
+
         checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#);
         assert_eq!(spread(&mut checked, r#"{"m1":[1]}"#), ["m1", ""]);
         checked.changes(r#"{"EnterGroup":{"service_id":"m2","group_id":"g","stage_id":"s"}}"#);
@@ -253,6 +261,7 @@ fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
         for _ in 0..2 {
             assert_eq!(spread(&mut checked, r#"{"m2":[1,2]}"#), ["m1", "m2"]);
         }
+
         checked.changes(release);
         assert_eq!(spread(&mut checked, r#"{"m2":[1,2]}"#), ["m2", "m2"]);
         assert!(checked.state().coordination.revocations.is_empty());
@@ -327,6 +336,7 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
         r#"{"DeleteGroupOffsets":{"group_id":"g@","source_id":"s@"}}"#,
         r#"{"DeleteGroup":{"group_id":"g@"}}"#,
     ];
+
     let (mut checked, mut applied) = (Checked::after(BEFORE), [0; 12]);
     for step in 0..1500_u64 {
         let draw = |salt: u8, below| xxhash_rust::xxh3::xxh3_64(&[&step.to_le_bytes()[..], &[salt]].concat()) % below;
@@ -338,5 +348,6 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
             break;
         }
     }
+
     assert!(applied.iter().all(|count| *count > 5), "{applied:?}");
 }

@@ -81,10 +81,12 @@ fn a_damaged_snapshot_changes_nothing() {
         }
     }
     let good = snapshot_of(&machine);
+
     let mut target = RouterStateMachine::new();
     let context = ApplyContext { index: 1, term: 1, time_us: 5 };
     target.apply(&context, RouterCommand::register_service("a", "source", "e"));
     let before = target.state().clone();
+
     for at in 0..good.len() {
         let mut bad = good.clone();
         bad[at] ^= 1 << (at % 8);
@@ -94,6 +96,7 @@ fn a_damaged_snapshot_changes_nothing() {
         }
     }
     assert_eq!(*target.state(), before);
+
     target.restore(&mut &*good).expect("restores");
     assert_eq!(target.digest(), machine.digest());
 }
@@ -153,6 +156,7 @@ fn the_size_of_a_state_is_estimated_within_five_percent() {
     let mut machine = RouterStateMachine::new();
     let mut context = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     assert_eq!(machine.state().approximate_bytes(), 0);
+
     let mut apply = |command| {
         context.index += 1;
         let response = machine.apply(&context, command);
@@ -169,6 +173,7 @@ fn the_size_of_a_state_is_estimated_within_five_percent() {
             config: vec![1; 5_000 * nth],
         });
     }
+
     let (estimate, size) = (machine.state().approximate_bytes(), snapshot_of(&machine).len() as u64);
     assert!(estimate.abs_diff(size) < size / 20, "{estimate} for {size}");
 }

@@ -53,6 +53,7 @@ fn a_snapshot_may_end_anywhere_in_a_chunk() {
             config: vec![7; len],
         }])
     };
+
     // Without the magic, the heads of two chunks and the checksum.
     let others = snapshot_of(&with_config(CHUNK / 2)).len() - CHUNK / 2 - 28;
     for body in [CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK] {
@@ -82,11 +83,13 @@ fn wrong_contents_are_refused_with_their_reason() {
             }
         }),
     ];
+
     let machine = machine_after(&samples()[..18]);
     for len in [1, CHUNK] {
         let mut target = RouterStateMachine::new();
         let good = Contents::of(&machine).in_chunks_of(len);
         target.restore(&mut &*good).expect("restores");
+
         for (why, change) in changes {
             let mut contents = Contents::of(&machine);
             change(&mut contents);

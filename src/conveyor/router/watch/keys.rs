@@ -125,6 +125,7 @@ fn decode(part: &str) -> Option<Cow<'_, str>> {
     if !part.contains('%') {
         return Some(part.into());
     }
+
     let mut id = String::with_capacity(part.len());
     let mut rest = part;
     while let Some((before, after)) = rest.split_once('%') {
@@ -168,6 +169,7 @@ mod tests {
             ("/watermarks/s/0", StateKey::Watermark("s".into(), 0)),
             ("/checkpoints/é:1", StateKey::Checkpoint("é:1".into())),
         ];
+
         for (section, (text, key)) in all.into_iter().enumerate() {
             assert_eq!(key.to_string(), text);
             assert_eq!(key.section(), section);

@@ -28,6 +28,7 @@ pub(crate) fn scan(state: &RouterState, prefix: &str, after: Option<&str>, visit
         let Some(id) = decode_start(id) else {
             continue;
         };
+
         let scan = Scan { state, prefix, id, whole, after: after.as_ref().filter(|key| key.section() == section) };
         if !scan.section(section, visit) {
             return;

@@ -190,6 +190,7 @@ mod tests {
                 let key = SourcePartition { source_id: source_id.as_str().into(), partition };
                 let record = proto::OffsetRecord { source_id: source_id.clone(), partition, offset, revision };
                 same((&key, &value), Value::SourceOffset(record));
+
                 let key = GroupPartition { group_id: "g".into(), source_id: key.source_id, partition };
                 let record = proto::GroupOffsetRecord {
                     group_id: "g".into(),

@@ -87,6 +87,7 @@ impl Run {
         let pod = &mut self.pods[nth];
         let told = pod.stream.get_or_insert_default();
         told.set_registration(&pod.id, pod.registration.clone());
+
         let is_level3 = self.world.state().coordination.uses_level3;
         let is_acknowledged = if is_level3 {
             self.world.apply(told.renewal(&pod.id, None))
@@ -95,6 +96,7 @@ impl Run {
             told.is_registered(self.world.state(), &pod.id)
                 && self.world.apply(RouterCommand::RenewService { service_id, health })
         };
+
         if is_acknowledged != self.is_registered(&self.pods[nth]) {
             return Err(format!("{:?} got the wrong answer", self.pods[nth]));
         }
@@ -127,6 +129,7 @@ impl Run {
         if self.pods.is_empty() {
             return self.start();
         }
+
         let nth = self.random.below(self.pods.len() as u64) as usize;
         let (service_id, group_id) = (self.pods[nth].id.clone(), GROUP.to_owned());
         let is_registered = self.is_registered(&self.pods[nth]);
@@ -155,6 +158,7 @@ impl Run {
             13..=20 => self.tell(nth, false),
             _ => {}
         }
+
         let cut = (self.random.below(30) == 0).then_some(0);
         self.world.schedule(cut);
     }

@@ -79,6 +79,7 @@ fn neither_a_type_alone_nor_a_pod_of_another_namespace_gets_a_stage() {
         world.start("shop/orders-0", [generic("source")]);
         world.start("shop/archive-0", [generic("sink")]);
         world.start(pod, [generic(kind)]);
+
         assert_eq!(world.state().sidecars_of(DAILY).count(), if is_found { 3 } else { 0 }, "{pod}");
         assert_eq!(waits(&world), Vec::from_iter((!is_found).then_some(("stage-1", service))));
     }
@@ -161,13 +162,16 @@ fn work_spreads_to_newcomers_gradually_and_stays_in_an_even_fleet() {
     let pipelines: Vec<_> = (0..100).map(|nth| format!("shop/p{nth}")).collect();
     pipelines.iter().for_each(|id| world.put(&chain(id, &["orders", "archive"])));
     world.run(25, |_| {});
+
     (1..4).for_each(|nth| world.start(&format!("shop/archive-{nth}"), [generic("sink")]));
     world.run(5, |_| {});
     assert!((1..=15).contains(&world.moves), "{}", world.moves);
+
     world.run(115, |world| {
         assert!(pipelines.iter().all(|id| world.path("shop/orders-0", id).is_some()));
     });
     assert_eq!([0, 1, 2, 3].map(|nth| world.load(&format!("shop/archive-{nth}"))), [25; 4]);
+
     let before = (world.commands, world.moves);
     world.elect();
     world.run(30, |_| {});
@@ -196,13 +200,16 @@ fn a_sidecar_with_two_sources_gets_the_stages_of_both_or_no_table() {
     config.stages[3].stage_type = config.stages[0].stage_type;
     config.edges[2] = edge(3, 2);
     world.put(&config);
+
     for service in ["orders", "mask", "archive", "refunds"] {
         world.start(service, [service]);
     }
     world.start("both", ["orders", "refunds"]);
+
     world.run(25, |_| {});
     assert_eq!(world.path("refunds", DAILY), Some(vec!["archive", "refunds"]));
     assert_eq!(world.path("both", DAILY), Some(vec!["both", "mask", "archive", "both"]));
+
     // The drained sidecar stays the only replica of one source, and leaves the other.
     let (sidecar_id, undo) = ("both".to_owned(), false);
     world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
@@ -243,6 +250,7 @@ fn one_sidecar_that_comes_or_goes_concerns_only_its_pipelines() {
             world.register(&format!("shop/{}-{}", names[name], 5 * nth + pod), vec![generic(kind)]);
         }
     }
+
     let begun = Instant::now();
     world.schedule(None);
     println!("{count} pipelines on {} sidecars: placed in {:?}", 5 * count, begun.elapsed());
@@ -276,6 +284,7 @@ fn tables_of_level_1_are_revoked_before_their_sidecars_get_other_roles() {
         });
         world.apply(RouterCommand::assign_pipeline("p", own, table));
     }
+
     world.put(&pipeline("p", &stages));
     world.schedule(None);
     assert_eq!(world.state().sidecars_of("p").count(), 0);
@@ -291,6 +300,7 @@ fn only_groups_without_members_and_offsets_go_by_themselves() {
         *lease_ms = 0;
     }
     world.apply(service);
+
     for group in ["unused", "with-offsets", "with-members"] {
         let lines = [
             r#"{"JoinGroup":{"service_id":"m","group_id":#,"stage_id":"s"}}"#,
@@ -302,6 +312,7 @@ fn only_groups_without_members_and_offsets_go_by_themselves() {
             world.apply(line.expect("parses").expect("one").command);
         }
     }
+
     for (seconds, count) in [(25, 3), (10, 2)] {
         world.run(seconds, |_| {});
         assert_eq!(world.state().groups.len(), count);

@@ -63,6 +63,7 @@ fn every_rule_crosses_namespaces_only_for_a_stage_that_names_one() {
             if rule == "registered" {
                 register(&mut world, "a", &pod);
             }
+
             world.put(&chain(pipeline, &["kafka", service]));
             world.schedule(None);
             assert_eq!(world.load(&pod) == 1, is_found, "{pipeline}: {service} at {pod}");
@@ -179,6 +180,7 @@ fn groups_and_checkpoints_keep_their_namespace_after_their_services_are_gone() {
         config.stages[1].parallelism = parallelism;
         world.put(&config);
         register(&mut world, name, &format!("{name}/a"));
+
         world.apply(RouterCommand::EnterGroup {
             service_id: name.into(),
             group_id: name.into(),
@@ -190,9 +192,11 @@ fn groups_and_checkpoints_keep_their_namespace_after_their_services_are_gone() {
             data: Vec::new(),
             source_offsets: Default::default(),
         });
+
         world.schedule(None);
         assert_eq!(world.state().groups[name].owners.len(), parallelism as usize);
     }
+
     for gone in ["none", "dev", "prod"] {
         world.apply(RouterCommand::deregister_service(gone));
         world.elect();
@@ -218,6 +222,7 @@ fn near_misses_say_what_each_sidecar_lacks() {
         let mut world = World::new();
         world.start(pod, services);
         world.tick();
+
         match (near_misses(world.state(), ORDERS, stage, lost_us), expected) {
             (Some(said), Some(end)) => {
                 assert!(said.starts_with(pod) && said.ends_with(end), "{said}")

@@ -133,6 +133,7 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
     world.start("shop/lake-0", [generic("sink")]);
     pipelines(&mut world, 150, "archive");
     world.run(80, |_| {});
+
     let ids: Vec<_> = world.sidecars.keys().cloned().collect();
     let mend = |world: &mut World| {
         assert_ne!(world.sidecars["shop/orders-0"].tables, world.shown("shop/orders-0"));
@@ -141,6 +142,7 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
             assert_eq!(world.sidecars[id].tables, world.shown(id), "{id}");
         }
     };
+
     let backup = world.snapshot();
     pipelines(&mut world, 140, "lake");
     world.apply(RouterCommand::DeletePipeline { pipeline_id: DAILY.into() });
@@ -148,9 +150,11 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
         world.tick();
         ids.iter().for_each(|id| _ = world.heartbeat(id, false));
     }
+
     // The nodes restart, so only the state remembers the deleted pipeline.
     world.restore(&world.snapshot());
     mend(&mut world);
+
     world.restore(&backup);
     mend(&mut world);
 }

@@ -92,6 +92,7 @@ impl Run {
             services = id.as_ref().map_or(vec![services[0]], |id| self.offers[id].clone());
         }
         let id = id.unwrap_or_else(|| format!("{namespace}/{}-{}", services[0], self.pods));
+
         let local = services.iter().map(|name| match (self.is_real, *name) {
             (false, name) => LocalService::from(name),
             (true, "archive") => generic("sink"),
@@ -99,11 +100,13 @@ impl Run {
             (true, _) => generic("transform"),
         });
         let local = local.collect();
+
         self.stop(&id);
         let address = self.any_address();
         self.world.register_at(&id, &address, local);
         self.world.sidecars.get_mut(&id).expect("runs").has_deadline = self.pods.is_multiple_of(3);
         self.unchecked.remove(&id);
+
         // The answer does not always wait for the leader.
         if self.below(3) > 0 {
             self.world.schedule(None);
@@ -125,6 +128,7 @@ impl Run {
         services.extend((0..self.below(3)).map(|_| TRANSFORMS[self.below(3)]));
         services.push("archive");
         let mut config = chain(id, &services);
+
         let last = services.len() - 1;
         match self.below(4) {
             // A branch past the transforms.
@@ -139,6 +143,7 @@ impl Run {
             }
             _ => {}
         }
+
         self.world.put(&config);
         self.versions.entry(id).or_default().push(config);
     }
@@ -176,6 +181,7 @@ impl Run {
             (15, _) => _ = self.world.apply(RouterCommand::DeletePipeline { pipeline_id }),
             _ => {}
         }
+
         let cut = (self.below(30) == 0).then(|| self.below(3));
         self.world.schedule(cut);
     }
@@ -188,10 +194,12 @@ impl Run {
                 if passed.iter().any(|(_, at)| self.world.sidecars[*at].missed >= 2 || self.unchecked.contains(*at)) {
                     continue;
                 }
+
                 let is_inside = passed.iter().all(|(_, at)| namespace_of(at) == namespace_of(pipeline));
                 assert!(is_inside, "{pipeline} leaves its namespace: {passed:?}");
                 let stages: BTreeSet<&str> = passed.iter().map(|(stage, _)| *stage).collect();
                 assert_eq!(stages.len(), passed.len(), "{pipeline} at {id} passes {passed:?}");
+
                 let versions = &self.versions[pipeline.as_str()];
                 let services = &self.offers[id];
                 // A target has a table too, but no source pushes into it.
@@ -224,6 +232,7 @@ impl Run {
             let is_lost = !is_calm && (is_deaf || self.below(10) == 0);
             let before = self.world.sidecars[&id].tables.clone();
             self.world.heartbeat(&id, !is_lost);
+
             if self.world.sidecars[&id].missed >= REPEATED.into() {
                 self.unchecked.insert(id.clone());
             }
@@ -238,10 +247,12 @@ impl Run {
             } else if self.below(8) == 0 {
                 self.world.elect();
             }
+
             if self.world.sidecars[&id].tables != before {
                 self.check();
             }
         }
+
         if !is_calm {
             self.disturb();
             self.check();
@@ -258,10 +269,12 @@ impl Run {
         for sidecar_id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
             self.world.apply(RouterCommand::DrainSidecar { sidecar_id, undo: true });
         }
+
         (0..240).for_each(|_| self.second(true));
         let commands = self.world.commands;
         (0..20).for_each(|_| self.second(true));
         assert_eq!(self.world.commands, commands, "it goes on moving");
+
         for (pipeline, versions) in &self.versions {
             let record = self.world.state().pipelines.get(*pipeline);
             let is_enabled = record.is_some_and(|record| record.enabled);
@@ -297,6 +310,7 @@ impl Run {
                 self.world.sidecars.get_mut(&id).expect("runs").silent_until = until;
             }
         }
+
         (0..90).for_each(|_| self.second(true));
         for (id, pipeline, stages) in working {
             let placement = self.world.state().placement(pipeline);
@@ -328,6 +342,7 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
         if seed % 3 > 0 {
             run.world.apply(RouterCommand::UseLevel3 {});
         }
+
         (0..12).for_each(|_| run.start_any(None));
         PIPELINES.into_iter().for_each(|pipeline| run.put_pipeline(pipeline));
         (0..300).for_each(|_| run.second(false));
@@ -337,5 +352,6 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
             run.hang();
         }
     }
+
     assert!(acknowledged > 100 * seeds as usize, "{acknowledged}");
 }

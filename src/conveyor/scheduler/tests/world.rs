@@ -80,6 +80,7 @@ pub(super) fn chain(id: &str, services: &[&str]) -> PipelineConfig {
         parallelism: 1,
         ..Stage::default()
     });
+
     PipelineConfig {
         id: id.to_owned(),
         stages: stages.collect(),
@@ -137,6 +138,7 @@ impl World {
         plan.commands.truncate(cut.unwrap_or(usize::MAX));
         let batches = batches(&state, plan.commands);
         drop(state);
+
         self.considered += plan.pipelines.len();
         self.moves += plan.lost_moves + plan.planned_moves;
         for batch in batches {
@@ -149,6 +151,7 @@ impl World {
             }
             self.largest_batch = self.largest_batch.max(self.keys.len() - before);
         }
+
         if cut.is_some() {
             self.elect();
         }
@@ -253,14 +256,17 @@ impl World {
             timestamp: 0,
             health: BTreeMap::new(),
         });
+
         if was_silent && may_regain(self.state(), id) {
             self.scheduler.tick(self.machine.state());
             self.schedule(None);
         }
+
         let (state, sidecar) = (self.machine.state(), self.sidecars.get_mut(id).expect("runs"));
         let call = Call { previous_expiry_ms, expiry_ms: state.sidecars[id].lease.expires_at_ms(), ..sidecar.call() };
         let answers = &mut sidecar.answers[sidecar.connection as usize % 3];
         let named = answers.next(state, &state.sidecars[id], call, LOST_US);
+
         sidecar.connection += u64::from(!is_answered && call.waits);
         sidecar.is_stale &= !is_answered;
         sidecar.missed = if is_answered { 0 } else { sidecar.missed + 1 };
@@ -309,11 +315,13 @@ impl World {
             if hops > 3 {
                 continue;
             }
+
             let running = self.sidecars.get_key_value(id);
             let Some((id, table)) = running.and_then(|(id, sidecar)| Some((id, sidecar.tables.get(pipeline)?))) else {
                 is_acknowledged = false;
                 continue;
             };
+
             assert!(!table.is_empty(), "{id} would drop the batch");
             for route in table {
                 match &route.target {
@@ -325,6 +333,7 @@ impl World {
                 }
             }
         }
+
         passed.sort_unstable();
         (passed, is_acknowledged)
     }

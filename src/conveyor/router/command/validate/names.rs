@@ -141,6 +141,7 @@ fn id(field: &str, id: &str) -> Check {
     if id.ends_with(' ') {
         return refused(field, "must not end with a space (U+0020)");
     }
+
     if is_printable_ascii(id) {
         return Ok(());
     }

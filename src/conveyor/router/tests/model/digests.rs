@@ -31,6 +31,7 @@ fn digests_are_equal_exactly_if_states_are() {
     let commands = COMMANDS.map(|line| json::parse_line(line).expect("parses").expect("one").command);
     let (mut by_state, mut by_digest) = (BTreeMap::new(), BTreeMap::new());
     let histories = commands.len().pow(LENGTH);
+
     for history in 0..histories {
         let (mut machine, mut model) = (RouterStateMachine::new(), Model::default());
         let mut rest = history;
@@ -41,10 +42,12 @@ fn digests_are_equal_exactly_if_states_are() {
             machine.apply(&at, command.clone());
             model.apply(&at, command);
         }
+
         let (state, digest) = (format!("{model:?}"), machine.digest());
         assert_eq!(*by_state.entry(state.clone()).or_insert(digest), digest, "two for {state}");
         assert_eq!(*by_digest.entry(digest).or_insert(state.clone()), state, "one for both");
     }
+
     // Some histories lead to the same state.
     assert!(by_state.len() < histories * 9 / 10, "{}", by_state.len());
 }

@@ -250,6 +250,7 @@ impl Draw {
                 if self.rarely(8) {
                     assignments.insert(service_id, vec![self.partition()]);
                 }
+
                 let next = current + 1;
                 let generation = self.of(&[next, next, next, next, next, next, current, 0, u64::MAX]);
                 RouterCommand::AssignPartitions { group_id, assignments, generation }
@@ -263,6 +264,7 @@ impl Draw {
         let (current, assigned) = (group.generation, group.assigned_generation);
         let stale = assigned.saturating_sub(1);
         let generation = self.of(&[current, current, current, assigned, assigned, stale, current + 1]);
+
         let (mut service, mut own) = (self.id(), PARTITIONS.to_vec());
         if !group.members.is_empty() && !self.rarely(6) {
             let member = self.of(&group.members);
@@ -271,6 +273,7 @@ impl Draw {
         if own.is_empty() || self.rarely(6) {
             own = vec![self.partition()];
         }
+
         if self.rarely(3) {
             let source = |draw: &mut Self| {
                 let offsets = draw.some(2, |draw| (draw.of(&own), draw.number()));
@@ -283,6 +286,7 @@ impl Draw {
                 offsets: self.some(2, source).into_iter().collect(),
             };
         }
+
         let unfenced = self.rarely(5);
         RouterCommand::CommitGroupOffset {
             group_id,

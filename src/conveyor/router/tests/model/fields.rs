@@ -13,6 +13,7 @@ fn variants(value: &Value, change: &dyn Fn(&Value) -> Option<Value>) -> Vec<(Str
         Value::Object(fields) => fields.iter().map(|(key, field)| (key.clone(), field)).collect(),
         leaf => return Vec::from_iter(change(leaf).map(|new| (String::new(), new))),
     };
+
     for (key, old) in inner {
         let is_map = ["labels", "health", "assignments", "offsets", "source_offsets"];
         let first = old.as_object().and_then(|map| map.keys().next());
@@ -21,6 +22,7 @@ fn variants(value: &Value, change: &dyn Fn(&Value) -> Option<Value>) -> Vec<(Str
             let new = change(&json!(name))?;
             Some(("/key".to_owned(), json!({ new.as_str()?: old[name] })))
         });
+
         for (path, new) in variants(old, change).into_iter().chain(renamed) {
             let mut whole = value.clone();
             match key.parse::<usize>() {
@@ -108,6 +110,7 @@ fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
         fields.sort();
         refused.extend((!fields.is_empty()).then(|| format!("{} {}", sample.name(), fields.join(" "))));
     }
+
     let expected = [
         "RegisterSidecar endpoint local_endpoint namespace pod_name service_name service_type sidecar_id",
         "RegisterService endpoint group_id service_id service_name service_type",

@@ -95,6 +95,7 @@ impl Model {
     ) -> Applied {
         let (mut changed, mut behind) = (false, Vec::new());
         let late = |partition, watermark, current| Behind { source_id: source.into(), partition, watermark, current };
+
         for (&partition, &offset) in offsets {
             match self.source_offset(source, partition, offset, false) {
                 Ok(more) => changed |= more,
@@ -107,6 +108,7 @@ impl Model {
                 Err(current) => behind.push(late(partition, true, current)),
             }
         }
+
         let global = self.global_watermark(source);
         outcome(changed, CommandOutput::SourceReported { behind, global })
     }
@@ -115,6 +117,7 @@ impl Model {
         let RouterCommand::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } = command else {
             unreachable!()
         };
+
         let mut now = proto::CheckpointRecord {
             service_id: service_id.clone(),
             checkpoint_id: checkpoint_id.clone(),
@@ -123,6 +126,7 @@ impl Model {
             created_at_ms: self.time_ms(),
             revision: self.index,
         };
+
         let mut changed = true;
         if let Some(before) = self.records.checkpoints.get(service_id) {
             let (created_at_ms, revision) = (before.created_at_ms, before.revision);
@@ -131,6 +135,7 @@ impl Model {
                 (now, changed) = (same, false);
             }
         }
+
         let answer = CommandOutput::CheckpointSaved { created_at_ms: now.created_at_ms, revision: now.revision };
         self.records.checkpoints.insert(service_id.clone(), now);
         outcome(changed, answer)
@@ -164,6 +169,7 @@ impl Model {
         if !self.records.services.contains_key(service) {
             return Err(missing("service", service));
         }
+
         let new =
             proto::GroupRecord { group_id: group.into(), stage_id: stage.into(), ..proto::GroupRecord::default() };
         let group = self.records.groups.entry(group.into()).or_insert(new);
@@ -171,6 +177,7 @@ impl Model {
             let current = (&*group.stage_id).into();
             return Err(Rejection::StageMismatch { current });
         }
+
         let joined = !group.members.iter().any(|member| member.service_id == service);
         if joined {
             let (service_id, partitions) = (service.to_owned(), Vec::new());
@@ -179,6 +186,7 @@ impl Model {
             group.generation += 1;
             group.revision = self.index;
         }
+
         let own = group.members.iter().find(|member| member.service_id == service);
         let answer = CommandOutput::GroupJoined {
             generation: group.generation,
@@ -215,6 +223,7 @@ impl Model {
             member.partitions = assignments.get(&member.service_id).cloned().unwrap_or_default();
             member.partitions.sort_unstable();
         }
+
         let current = group.generation;
         if generation == current && group.assigned_generation == current && members == group.members {
             return outcome(false, CommandOutput::Generation { generation });
@@ -222,6 +231,7 @@ impl Model {
         if generation != current + 1 {
             return Err(Rejection::StaleGeneration { current });
         }
+
         let mut taken = BTreeSet::new();
         for (service, partitions) in assignments {
             if !members.iter().any(|member| member.service_id == *service) {
@@ -235,6 +245,7 @@ impl Model {
                 return Err(Rejection::Duplicate { kind, id });
             }
         }
+
         group.members = members;
         (group.generation, group.assigned_generation) = (generation, generation);
         group.revision = index;
@@ -281,6 +292,7 @@ impl Model {
         else {
             unreachable!()
         };
+
         let group = self.records.groups.get(group_id).ok_or_else(|| missing("group", group_id))?;
         match (service_id, generation) {
             (Some(service), Some(generation)) => {
@@ -292,6 +304,7 @@ impl Model {
             }
             _ => {}
         }
+
         let changed = self.group_offset((group_id, source_id, *partition), *offset, *rewind);
         let changed = changed.map_err(|current| Rejection::Behind { current })?;
         outcome(changed, CommandOutput::Offset { current: *offset })
@@ -310,6 +323,7 @@ impl Model {
         for partition in offsets.values().flat_map(BTreeMap::keys) {
             self.fence(group, by, Some(*partition))?;
         }
+
         let (mut changed, mut behind) = (false, Vec::new());
         for (source, offsets) in offsets {
             for (&partition, &offset) in offsets {

@@ -33,12 +33,14 @@ fn totals(model: &Model, state: &RouterState) -> Check {
     same("the time", state.time_ms(), model.time_ms())?;
     same("active time", state.active_us(), model.time_us - model.leaderless_us)?;
     same("refusals", state.rejections(), model.refusals.len() as u64)?;
+
     let locations = model.records.locations();
     let offered = state.service_locations.iter().map(|(name, sidecars)| {
         let sidecars = sidecars.keys().map(Id::as_str).collect();
         (name.as_str(), sidecars)
     });
     same("locations", offered.collect(), locations.clone())?;
+
     let records = &model.records;
     let members = records.groups.values().map(|group| group.members.len());
     let counts = [
@@ -55,6 +57,7 @@ fn totals(model: &Model, state: &RouterState) -> Check {
         ("service_locations", locations.len()),
     ];
     let counts = counts.map(|(name, count)| (name, count as u64));
+
     let summary = state.summary();
     same("counts", summary.counts, counts.into())?;
     same("the summary's digest", summary.digest, state.digest())?;
@@ -67,6 +70,7 @@ fn lists(model: &Model, state: &RouterState, after: Option<&str>) -> Check {
     let groups = records.groups.keys().filter(|id| behind(id, after));
     let found = state.list_groups(after).map(|group| group.group_id.as_str());
     same("groups", found.collect::<Vec<_>>(), groups.map(String::as_str).collect())?;
+
     for enabled_only in [false, true] {
         let filter = PipelineFilter { enabled_only, after: after.map(Into::into) };
         let found = state.list_pipelines(&filter).map(|pipeline| pipeline.pipeline_id.as_str());
@@ -74,6 +78,7 @@ fn lists(model: &Model, state: &RouterState, after: Option<&str>) -> Check {
         let all = all.filter(|(_, pipeline)| pipeline.enabled || !enabled_only);
         same("pipelines", found.collect::<Vec<_>>(), all.map(|(id, _)| id.as_str()).collect())?;
     }
+
     for namespace in [None, Some(""), Some("b")] {
         let [namespace, after] = [namespace, after].map(|text| text.map(ToOwned::to_owned));
         let all = records.sidecars.iter().filter(|(id, _)| behind(id, after.as_deref()));
@@ -121,6 +126,7 @@ fn services(model: &Model, state: &RouterState, id: &str) -> Check {
         let found = state.list_services(&filter).map(|service| service.service_id.as_str());
         same(&format!("services by {filter:?}"), found.collect::<Vec<_>>(), all)?;
     }
+
     if let Some(record) = state.services.get(id) {
         let service = &model.records.services[id];
         let sidecar = service.sidecar_id.as_ref().map(|id| &model.records.sidecars[id]);
@@ -138,12 +144,14 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
     same("a source's offsets", state.source_offsets(id, None).collect(), offsets.clone())?;
     same("a source's watermarks", state.watermarks(id, None).collect(), marks.clone())?;
     same("the source's watermark", state.global_watermark(id), model.global_watermark(id))?;
+
     for wanted in PARTITIONS {
         let own = offsets.iter().find(|(partition, _)| *partition == wanted);
         same("an offset", state.source_offset(id, wanted), own.map(|(_, offset)| *offset))?;
         let one = state.source_offsets(id, Some(wanted));
         same("offsets of a partition", one.collect(), Vec::from_iter(own.copied()))?;
         same("a watermark", state.watermark(id, wanted), model.own_watermark(id, wanted))?;
+
         let range = if model.index.is_multiple_of(2) { wanted..=u32::MAX } else { 1..=wanted };
         let inside = offsets.iter().filter(|(partition, _)| range.contains(partition));
         let found = state.source_offsets_in(id, range.clone()).map(|(key, offset)| (key.partition, *offset));
@@ -165,11 +173,13 @@ fn group(model: &Model, state: &RouterState, id: &str) -> Check {
     for partition in PARTITIONS {
         same("an owner", state.partition_owner(id, partition).cloned(), model.owner(id, partition))?;
     }
+
     let all = model.records.group_offsets.iter().filter(|((group, ..), _)| group == id);
     let all: Vec<_> = all.map(|((_, source, partition), offset)| (source.as_str(), *partition, *offset)).collect();
     for (source, partition, offset) in &all {
         same("a group's offset", state.group_offset(id, source, *partition), Some(*offset))?;
     }
+
     let sources = [None, Some("a"), Some("b%")];
     let places = [None, Some(("", 0)), Some(("a", 1)), Some(("b%", u32::MAX)), Some(("é", 0))];
     let after = places[model.index as usize % places.len()];
@@ -207,10 +217,12 @@ fn is_behind_stage(
     fn prefix(id: &str) -> &str {
         &id[..id.find('/').unwrap_or(0)]
     }
+
     let (sidecars, record) = (&model.records.sidecars, model.records.services.get(service));
     let bound = record.and_then(|record| sidecars.get(record.sidecar_id.as_ref()?));
     let namespace = bound.map(|sidecar| sidecar.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let namespace = namespace.unwrap_or(prefix(service));
+
     let is_local = matches!(StageAssignment::from(stage.clone()).target, StageTarget::Local { .. });
     let is_inside = prefix(pipeline).is_empty()
         || ["", prefix(pipeline), prefix(&stage.stage_id)].contains(&namespace)
@@ -224,11 +236,13 @@ fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     let run = records.assignments.iter().filter(|((_, pipeline), _)| pipeline == id);
     let routes = run.flat_map(|((sidecar, _), table)| table.stages.iter().map(move |stage| (sidecar, stage)));
     let stages: BTreeSet<&str> = routes.clone().map(|(_, stage)| stage.stage_id.as_str()).collect();
+
     // A checkpoint outlives its service.
     let ids: BTreeSet<&str> = records.services.keys().chain(records.checkpoints.keys()).map(String::as_str).collect();
     let mut services = ids.clone();
     services
         .retain(|service| routes.clone().any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage)));
+
     let checkpoints = records.checkpoints.iter().filter(|(id, _)| services.contains(id.as_str()));
     let named = checkpoints.clone().flat_map(|(_, checkpoint)| checkpoint.source_offsets.keys().map(String::as_str));
     let sources: BTreeSet<&str> = stages.difference(&ids).chain(&services).copied().chain(named).collect();
@@ -263,6 +277,7 @@ fn locations(model: &Model, state: &RouterState, name: &str) -> Check {
         let key = LocationKey::Service(id.as_str().into());
         all.push((key, service.sidecar_id.clone(), kind, service.endpoint.clone(), health));
     }
+
     same("how many places", state.locate(name).len(), all.len())?;
     let last = || Id::from(IDS[model.index as usize / IDS.len() % IDS.len()]);
     for after in [None, Some(LocationKey::Sidecar(last())), Some(LocationKey::Service(last()))] {

@@ -70,6 +70,7 @@ impl Records {
                 ((sidecar.to_string(), id.to_string()), record)
             })
         });
+
         let source = |key: &crate::router::SourcePartition| (key.source_id.to_string(), key.partition);
         Self {
             assignments: assignments.collect(),
@@ -107,6 +108,7 @@ impl Records {
             let value = Some(value);
             mirror.insert(key.to_string(), WatchedValue { value });
         };
+
         for (id, sidecar) in &self.sidecars {
             let record = proto::SidecarRecord { assignments_revision: 0, ..sidecar.clone() };
             put(StateKey::Sidecar(id.into()), Value::Sidecar(record));
@@ -137,6 +139,7 @@ impl Records {
             let value = Value::Checkpoint(record.clone());
             put(StateKey::Checkpoint(id.into()), value);
         }
+
         self.watched_progress(&mut put);
         mirror
     }
@@ -152,6 +155,7 @@ impl Records {
             let key = StateKey::SourceOffset(source.into(), *partition);
             put(key, Value::SourceOffset(record));
         }
+
         for ((group, source, partition), at) in &self.group_offsets {
             let record = proto::GroupOffsetRecord {
                 group_id: group.clone(),
@@ -163,6 +167,7 @@ impl Records {
             let key = StateKey::GroupOffset(group.into(), source.into(), *partition);
             put(key, Value::GroupOffset(record));
         }
+
         for ((source, partition), at) in &self.watermarks {
             let event_time = at.event_time.map(|time| proto::EventTime { seconds: time.seconds, nanos: time.nanos });
             let record = proto::WatermarkRecord {
@@ -242,6 +247,7 @@ fn group(id: &str, record: &GroupState) -> proto::GroupRecord {
     let pairs = record.members.iter().flat_map(|(id, parts)| parts.iter().map(move |part| (*part, id)));
     let owners: BTreeMap<u32, &Id> = pairs.collect();
     assert!(record.owners.iter().map(|(part, id)| (*part, id)).eq(owners), "owners: {record:?}");
+
     let member = |(id, partitions): (&Id, &Arc<[u32]>)| proto::GroupMember {
         service_id: id.to_string(),
         partitions: partitions.to_vec(),

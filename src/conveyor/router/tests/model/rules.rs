@@ -185,6 +185,7 @@ impl Model {
         if let Some(id) = sidecar_id.as_ref().filter(|id| !self.records.sidecars.contains_key(*id)) {
             return Err(missing("sidecar", id));
         }
+
         let before = self.records.services.get(service_id);
         let mut now = proto::ServiceRecord {
             service_id: service_id.clone(),
@@ -199,6 +200,7 @@ impl Model {
             revision: before.map_or(0, |before| before.revision),
             lease: self.lease(*lease_ms),
         };
+
         // A reset of its health changes the record, but the outcome is `Unchanged`.
         let same_lease = |service: &proto::ServiceRecord| service.lease.map(|lease| lease.lease_ms) == Some(*lease_ms);
         let same_but_health = before.is_some_and(|before| {
@@ -208,6 +210,7 @@ impl Model {
         if !same_but_health || before.is_some_and(|before| before.health != "healthy") {
             now.revision = self.index;
         }
+
         let answer = CommandOutput::ServiceRegistered {
             lease_ms: *lease_ms,
             revision: now.revision,
@@ -299,6 +302,7 @@ impl Model {
                 Err(Rejection::AlreadyExists { version })
             };
         }
+
         let record = proto::PipelineRecord {
             pipeline_id: id.into(),
             name,

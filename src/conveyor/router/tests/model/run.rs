@@ -121,6 +121,7 @@ impl Run {
         told.iter_mut().for_each(|changes| changes.begin(self.at.index, self.at.time_us));
         let response = self.one.apply_and_tell(&self.at, command.clone(), &mut told[0]);
         same("the answer", without_reasons(response.clone()), without_reasons(expected))?;
+
         let again = match payload {
             Some(bytes) => self.two.apply_payload(&self.at, &bytes, &mut told[1]),
             // Invalid here, but a newer release may propose it.
@@ -128,6 +129,7 @@ impl Run {
         };
         same("the answer to bytes", again, Ok(response.clone()))?;
         remembered(&response)?;
+
         told.iter_mut().for_each(Changes::end);
         self.watch(command, &told)
     }
@@ -143,6 +145,7 @@ impl Run {
             (key.as_str(), (cause(command, before, now), now))
         });
         let mut expected: BTreeMap<&str, _> = changed.collect();
+
         for (changes, renewals) in told.iter().zip([true, false]) {
             let mut found = BTreeMap::new();
             for change in changes.iter() {
@@ -159,6 +162,7 @@ impl Run {
                 let twice = found.insert(change.key.to_string(), (change.cause, value));
                 same("what was told of a record before", twice, None)?;
             }
+
             if !renewals {
                 expected.retain(|_, (cause, _)| *cause != Cause::Renewal);
             }
@@ -175,6 +179,7 @@ impl Run {
             same_mirror("the state", &found.watched(), &records.watched())?;
             same("the state", &found, records)?;
         }
+
         reads::check(&self.model, state)?;
         same("the digest", self.one.digest(), self.one.recompute_digest())?;
         same("the digest of the other", self.two.digest(), self.one.digest())?;
@@ -184,6 +189,7 @@ impl Run {
             same("whether all that is derived fits", consistent, [true, true])?;
             self.held.push((self.one.view(), records.clone()));
         }
+
         // Now, at the last moment of the next lease, and one microsecond after it.
         let last = self.at.time_us + self.model.until_next_deadline();
         for time_us in [self.at.time_us, last, last + 1] {
@@ -206,6 +212,7 @@ fn encoded(command: &RouterCommand, expected: &RouterResponse) -> Result<Option<
         same("the field that is wrong", &error.field, shape)?;
         return Ok(None);
     }
+
     let decoded = RouterStateMachine::decode(&payload);
     same("the command from its bytes", decoded.as_ref(), Ok(command))?;
     let line = serde_json::to_string(command).map_err(|error| error.to_string())?;
@@ -257,6 +264,7 @@ fn cause(command: &RouterCommand, before: Option<&WatchedValue>, now: Option<&Wa
     if before.map(without_lease) == now.map(without_lease) {
         return Cause::Renewal;
     }
+
     let expires = matches!(command, C::ExpireLeases { .. });
     let named = match now.or(before).and_then(|watched| watched.value.as_ref()) {
         Some(Value::Location(_)) => false,
@@ -272,6 +280,7 @@ fn cause(command: &RouterCommand, before: Option<&WatchedValue>, now: Option<&Wa
         }
         _ => true,
     };
+
     match (named, expires) {
         (false, _) => Cause::Cascade,
         (true, true) => Cause::Expired,
@@ -284,6 +293,7 @@ fn drawn(seed: u64, length: usize, met: &mut BTreeMap<String, u32>) -> Vec<Step>
     let (mut draw, mut model) = (Draw::new(seed), Model::default());
     let mut at = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     let mut steps = Vec::new();
+
     for _ in 0..length {
         let step = draw.step(&model);
         at.index += 1;
@@ -312,6 +322,7 @@ pub(in crate::router) fn commands(seed: u64, count: usize) -> Vec<(ApplyContext,
     let (mut draw, mut model) = (Draw::new(seed), Model::default());
     let mut at = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     let mut commands = Vec::new();
+
     while commands.len() < count {
         let command = match draw.step(&model) {
             Step::Apply(wait, command) => {

@@ -33,10 +33,12 @@ impl Model {
         else {
             unreachable!()
         };
+
         let (own_namespace, own_pod) = id.split_once('/').unwrap_or_default();
         let before = self.records.sidecars.get(id);
         let registered_at_ms = before.map_or(self.time_ms(), |before| before.registered_at_ms);
         let kept = before.cloned().unwrap_or_default();
+
         let service = |service: &LocalService| proto::SidecarService {
             service_name: service.service_name.clone(),
             service_type: or(&service.service_type, "unknown"),
@@ -53,15 +55,18 @@ impl Model {
             registered_at_ms,
             ..kept.clone()
         };
+
         let lease = kept.lease.filter(|lease| lease.lease_ms == *lease_ms);
         let same = kept == proto::SidecarRecord { lease, ..now.clone() };
         if !same {
             now.revision = self.index;
         }
+
         let revision = now.revision;
         let lost = &local_endpoints(&kept) - &local_endpoints(&now);
         self.records.sidecars.insert(id.clone(), now);
         let (assignments, dropped) = self.drop_lost(id, &lost);
+
         let answer = CommandOutput::SidecarRegistered {
             lease_ms: *lease_ms,
             revision,
@@ -97,17 +102,20 @@ impl Model {
         if self.records.sidecars.remove(id).is_none() {
             return Deregistered::default();
         }
+
         let services = self.bound(id);
         let groups: BTreeSet<String> = services.iter().flat_map(|service| self.remove_service(service)).collect();
         let all = std::mem::take(&mut self.records.assignments).into_iter();
         let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = all.partition(|((sidecar, _), _)| sidecar == id);
         self.records.assignments = others;
+
         let users = self.records.assignments.iter();
         let users = users.filter(|(_, table)| remote_targets(&table.stages).any(|target| target == id));
         let users = users.map(|((sidecar, pipeline), _)| SidecarPipeline {
             sidecar_id: (&**sidecar).into(),
             pipeline_id: (&**pipeline).into(),
         });
+
         Deregistered {
             services: ids(services),
             groups: ids(groups),
@@ -120,12 +128,14 @@ impl Model {
         let mut sidecar = self.records.sidecars.get(id).cloned().ok_or_else(|| missing("sidecar", id))?;
         let renewed = |lease: Option<proto::Lease>| self.lease(lease.map_or(0, |lease| lease.lease_ms));
         let news = |name: &str, is: &str| health.get(name).filter(|word| **word != is);
+
         (sidecar.lease, sidecar.timestamp) = (renewed(sidecar.lease), timestamp);
         for service in &mut sidecar.services {
             if let Some(word) = news(&service.service_name, &service.health) {
                 (service.health, sidecar.revision) = (word.clone(), self.index);
             }
         }
+
         let mut services = Vec::new();
         for id in self.bound(id) {
             let mut service = self.records.services[&id].clone();
@@ -135,6 +145,7 @@ impl Model {
             }
             services.push((id, service));
         }
+
         let answer = CommandOutput::Heartbeat {
             expires_at_ms: sidecar.lease.as_ref().and_then(expires_at_ms),
             assignments_revision: sidecar.assignments_revision,
@@ -153,6 +164,7 @@ impl Model {
             let (kind, id) = ("stage", twice.stage_id.clone());
             return Err(Rejection::Duplicate { kind, id });
         }
+
         let key = (id.to_owned(), pipeline.to_owned());
         let now = proto::PipelineAssignment {
             pipeline_id: pipeline.to_owned(),
@@ -162,6 +174,7 @@ impl Model {
         let targets: BTreeSet<&str> = remote_targets(&now.stages).collect();
         let known = &self.records.sidecars;
         let unknown_targets = ids(targets.into_iter().filter(|id| !known.contains_key(*id)));
+
         let before = self.records.assignments.get(&key);
         let same = before.filter(|before| before.stages == now.stages);
         let revision = same.map_or(self.index, |before| before.revision);
@@ -171,6 +184,7 @@ impl Model {
             let sidecar = self.records.sidecars.get_mut(id).expect("there");
             sidecar.assignments_revision = revision;
         }
+
         let answer = CommandOutput::PipelineAssigned { revision, unknown_targets };
         outcome(changed, answer)
     }
@@ -186,6 +200,7 @@ impl Model {
     pub(super) fn expire(&mut self, sidecars: &[String], services: &[String]) -> Applied {
         let sorted = |ids: &[String]| BTreeSet::from_iter(ids.iter().cloned());
         let (mut gone_sidecars, mut gone_services) = (Vec::new(), Vec::new());
+
         for id in sorted(sidecars) {
             let record = self.records.sidecars.get(&id);
             if record.is_some_and(|sidecar| self.is_over(sidecar.lease.as_ref(), self.time_us)) {
@@ -193,6 +208,7 @@ impl Model {
                 gone_sidecars.push(Id::from(id));
             }
         }
+
         for id in sorted(services) {
             let free = self.records.services.get(&id).filter(|service| service.sidecar_id.is_none());
             if free.is_some_and(|service| self.is_over(service.lease.as_ref(), self.time_us)) {
@@ -200,6 +216,7 @@ impl Model {
                 gone_services.push(Id::from(id));
             }
         }
+
         let changed = !gone_sidecars.is_empty() || !gone_services.is_empty();
         let (sidecars, services) = (gone_sidecars, gone_services);
         outcome(changed, CommandOutput::Expired { sidecars, services })
