@@ -22,11 +22,9 @@ const AT_ONCE: usize = 8;
 pub(crate) async fn connect_to_all(client: &Client) -> Vec<(&str, Channel)> {
     let endpoints = client.endpoints();
     let first = join_all(endpoints.iter().map(|endpoint| reach_any(client, endpoint))).await;
-    let answered = first.iter().flatten();
-    let known: BTreeSet<u64> = answered.map(|node| node.view.node_id).collect();
+    let known: BTreeSet<u64> = first.iter().flatten().map(|node| node.view.node_id).collect();
     let known = &known;
-    let searches = endpoints.iter().zip(first);
-    let searches = searches.map(|(endpoint, first)| async move {
+    let searches = endpoints.iter().zip(first).map(|(endpoint, first)| async move {
         let Some(first) = first else {
             return Vec::new();
         };

@@ -309,8 +309,7 @@ fn print_report(report: &CertsReport, next: &str, json: bool) {
 }
 
 fn names(files: &[PathBuf]) -> Vec<String> {
-    let names = files.iter().map(|file| file.display().to_string());
-    names.collect()
+    files.iter().map(|file| file.display().to_string()).collect()
 }
 
 // ---- show ----

@@ -106,8 +106,7 @@ pub(crate) struct Answered {
 
 impl Answered {
     pub(crate) fn at(endpoint: String) -> Self {
-        let channel = None;
-        Self { endpoint, channel }
+        Self { endpoint, channel: None }
     }
 }
 
@@ -192,8 +191,7 @@ impl Client {
 
     pub(crate) async fn channel_as(&self, endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<Channel, Failure> {
         let connecting = connect(endpoint, identity);
-        let connected = timeout(self.timeout, connecting).await;
-        let connected = connected.map_err(|_| {
+        let connected = timeout(self.timeout, connecting).await.map_err(|_| {
             let why = format!("cannot reach {endpoint}: it does not answer in time");
             Failure::new(why).with(Exit::Unavailable)
         })?;
@@ -419,8 +417,7 @@ impl Client {
 
     pub(crate) async fn full_status(&self, node: Channel) -> Result<FullStatus, Failure> {
         let request = self.request(StatusRequest {});
-        let response = ClusterClient::new(node).status(request).await;
-        let response = response.map_err(|status| unread(&status))?;
+        let response = ClusterClient::new(node).status(request).await.map_err(|status| unread(&status))?;
         let progress = response.metadata().get(COPY_PROGRESS);
         Ok(FullStatus {
             copy_progress: progress.and_then(|header| header.to_str().ok().map(str::to_owned)),

@@ -52,8 +52,7 @@ pub(crate) fn completions(args: &CompletionsArgs, mut program: Command) -> Resul
 
 pub(crate) fn man(args: &ManArgs, program: Command) -> Result<(), Failure> {
     if let Some(dir) = &args.dir {
-        let written = clap_mangen::generate_to(program, dir);
-        return written.context(format!("cannot write to {}", dir.display()));
+        return clap_mangen::generate_to(program, dir).context(format!("cannot write to {}", dir.display()));
     }
     let mut text = Vec::new();
     clap_mangen::Man::new(program).render(&mut text)?;

@@ -35,8 +35,7 @@ pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let (service, word) = if args.live { (LIVE, "live") } else { (READY, "ready") };
     let request = client.request(HealthCheckRequest { service: service.to_owned() });
-    let answer = HealthClient::new(client.any().await?).check(request).await;
-    let answer = answer.map_err(|status| unread(&status))?;
+    let answer = HealthClient::new(client.any().await?).check(request).await.map_err(|status| unread(&status))?;
     if answer.get_ref().status() == ServingStatus::Serving {
         return client.print(&json!({ word: true }), |_| say!("{word}"));
     }

@@ -29,8 +29,7 @@ const TAGS: [&str; 4] = [BYTES, MAP, FLOAT, INTEGER];
 
 /// Converts a response, an answer or a watched value. It may be nested as deeply as a command.
 pub(crate) fn to_json(bytes: &[u8]) -> Result<Value, String> {
-    let decoded = InMemory::<AnyState>::decode(bytes);
-    decoded.map(|json| json.0).map_err(|error| error.why)
+    InMemory::<AnyState>::decode(bytes).map(|json| json.0).map_err(|error| error.why)
 }
 
 /// Converts the command in the payload of a log entry, if it is MessagePack.
@@ -41,8 +40,7 @@ pub(crate) fn entry_to_json(payload: &[u8]) -> Option<Value> {
 /// Converts a command or a query. The JSON parser has bounded its nesting.
 pub(crate) fn from_json(value: Value) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let encoded = InMemory::<AnyState>::encode(&Decoded(value), &mut bytes);
-    encoded.map(|()| bytes).map_err(|error| error.why)
+    InMemory::<AnyState>::encode(&Decoded(value), &mut bytes).map(|()| bytes).map_err(|error| error.why)
 }
 
 /// A state that takes any command. It lends this module the encoding and the limits of every serde state.

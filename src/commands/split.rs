@@ -37,8 +37,7 @@ pub(crate) async fn check_single_endpoint(client: &Client) -> Result<(), Failure
 
 /// Checks the nodes that answer on a new connection to each of `endpoints`.
 async fn check_at(client: &Client, endpoints: &[String]) -> Result<(), Failure> {
-    let endpoints = endpoints.iter();
-    let asked = endpoints.map(|endpoint| tokio::time::timeout(TIMEOUT, client.reach(endpoint)));
+    let asked = endpoints.iter().map(|endpoint| tokio::time::timeout(TIMEOUT, client.reach(endpoint)));
     let answers = join_all(asked).await.into_iter().flatten().flatten();
     check(client, &answers.collect::<Vec<_>>()).await
 }
@@ -57,11 +56,9 @@ pub(crate) async fn check(client: &Client, nodes: &[Reached]) -> Result<(), Fail
     }
     // Clusters with different ids are separate on purpose.
     let statuses = separate.iter().map(|node| client.status(node.channel.clone()));
-    let ids = join_all(statuses).await.into_iter();
-    let ids: Vec<_> = ids.map(|status| Some(status.ok()?.cluster_id)).collect();
+    let ids: Vec<_> = join_all(statuses).await.into_iter().map(|status| Some(status.ok()?.cluster_id)).collect();
     for id in ids.iter().flatten() {
-        let with_id = separate.iter().zip(&ids);
-        let with_id = with_id.filter(|(_, other)| other.as_ref() == Some(id));
+        let with_id = separate.iter().zip(&ids).filter(|(_, other)| other.as_ref() == Some(id));
         let mut parts: Vec<_> = with_id.map(|(node, _)| describe(node)).collect();
         parts.sort();
         if parts.len() > 1 {

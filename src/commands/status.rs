@@ -277,8 +277,7 @@ fn show_links(peer: &PeerStatus) -> String {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "    {} ended: {}", link.class, counted(&link.downs));
     }
-    let frames = peer.frames.iter();
-    let frames = frames.map(|of| format!("{} {}/{}", of.kind, count(of.sent), count(of.received)));
+    let frames = peer.frames.iter().map(|of| format!("{} {}/{}", of.kind, count(of.sent), count(of.received)));
     let frames: Vec<_> = frames.collect();
     let _ = write!(text, "    frames sent/received: {}", frames.join(", "));
     text
@@ -286,8 +285,7 @@ fn show_links(peer: &PeerStatus) -> String {
 
 /// Reasons with their counts.
 fn counted(reasons: &[ReasonCount]) -> String {
-    let each = reasons.iter();
-    let each: Vec<_> = each.map(|of| format!("{} {}", count(of.count), of.reason)).collect();
+    let each: Vec<_> = reasons.iter().map(|of| format!("{} {}", count(of.count), of.reason)).collect();
     each.join(", ")
 }
 

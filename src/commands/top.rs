@@ -247,16 +247,13 @@ impl View {
     fn leader(&self) -> Option<&StatusResponse> {
         let seen = self.nodes.values().filter_map(|node| node.now.as_ref());
         let leaders = seen.filter(|seen| seen.status.role() == Role::Leader);
-        let newest = leaders.max_by_key(|seen| seen.status.term);
-        newest.map(|seen| &seen.status)
+        leaders.max_by_key(|seen| seen.status.term).map(|seen| &seen.status)
     }
 
     /// Sorted by node id; nodes that did not answer come first.
     fn rows(&self) -> Vec<Row> {
         let leader = self.leader();
-        let nodes = self.nodes.iter();
-        let rows = nodes.map(|(endpoint, node)| row(endpoint, node, leader));
-        let mut rows: Vec<_> = rows.collect();
+        let mut rows: Vec<_> = self.nodes.iter().map(|(endpoint, node)| row(endpoint, node, leader)).collect();
         rows.sort_by_key(|row| row.node);
         rows
     }
@@ -326,8 +323,7 @@ fn table(rows: &[Row], wide: bool) -> String {
         [node, role, term, applied, behind, rate, heard, at]
     });
     let table = output::table(titles, &cells.collect::<Vec<_>>());
-    let lines = table.lines().map(|line| output::shortened(line, COLUMNS) + "\n");
-    lines.collect()
+    table.lines().map(|line| output::shortened(line, COLUMNS) + "\n").collect()
 }
 
 /// A line for each release that a node runs. A column would leave no space for the endpoints.
@@ -371,8 +367,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         return Row { endpoint, role: "silent".to_owned(), note: node.silent.clone(), ..Row::default() };
     };
     let leads = leader.is_some_and(|leader| leader.node_id == status.node_id);
-    let mut peers = leader.iter().flat_map(|leader| &leader.peers);
-    let peer = peers.find(|peer| peer.node_id == status.node_id && !leads);
+    let peer = leader.iter().flat_map(|leader| &leader.peers).find(|peer| peer.node_id == status.node_id && !leads);
     let committed = leader.map_or(status.commit_index, |leader| leader.commit_index);
     let log_behind = leader.map(|leader| match peer {
         Some(peer) => leader.last_index.saturating_sub(peer.match_index),

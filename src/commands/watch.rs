@@ -361,8 +361,7 @@ mod tests {
         encode_value(&value)(&mut bytes);
         assert_eq!(machine_value("/a", &bytes, false).ok(), Some(value));
 
-        let refused = machine_value("/a", b"text", false).expect_err("no MessagePack");
-        let refused = refused.to_string();
+        let refused = machine_value("/a", b"text", false).expect_err("no MessagePack").to_string();
         assert!(refused.contains("/a") && refused.contains("--raw"), "{refused}");
         assert_eq!(machine_value("/a", b"text", true).ok(), Some(json!("text")));
         let binary = machine_value("/a", &[0, 255], true).ok();

@@ -114,8 +114,7 @@ impl Certificates {
             (None, None, None) => return Ok(None),
             (own, cas, certificate) => edge_identity(own, cas, certificate)?,
         };
-        let checked = identity.check_company_certificate().map_err(Failure::new);
-        checked.context("[edge] company_cert")?;
+        identity.check_company_certificate().map_err(Failure::new).context("[edge] company_cert")?;
         Ok(Some(identity))
     }
 
@@ -160,8 +159,7 @@ impl Certificates {
             Some(Source::Files(files)) => EdgeIdentity::load_with(files, self.access)?,
             Some(Source::Secret(secret, cluster)) => {
                 let ca = ClusterCa::from_secret(&secret.read(self.access)?, cluster)?;
-                let issued = ca.issue_node(self.node, &self.hosts);
-                let own = issued.context("[edge] hosts")?.edge;
+                let own = ca.issue_node(self.node, &self.hosts).context("[edge] hosts")?.edge;
                 EdgeIdentity::from_pem(&ca.client_ca().cert, &own.cert, &own.key, ca.client_crl())?
             }
         }))
@@ -173,8 +171,7 @@ impl Certificates {
 
     /// The files that [`peers`](Self::peers) reads.
     pub(super) fn peer_files(&self) -> Vec<&PathBuf> {
-        let own = self.own_peer_files().into_iter();
-        own.chain(self.company_peers.files.paths()).collect()
+        self.own_peer_files().into_iter().chain(self.company_peers.files.paths()).collect()
     }
 
     fn own_peer_files(&self) -> Vec<&PathBuf> {
@@ -277,8 +274,7 @@ fn hosts(config: &Config, node: NodeId) -> Vec<String> {
     let peers = &config.peers;
     let edge = &config.edge;
     let listed = peers.list.iter().filter(|peer| peer.id == node);
-    let addresses = listed.map(|peer| &peer.addr).chain([&edge.listen]);
-    let addresses = addresses.chain(&peers.advertise).chain(&edge.advertise);
+    let addresses = listed.map(|peer| &peer.addr).chain([&edge.listen]).chain(&peers.advertise).chain(&edge.advertise);
     let own = addresses.filter_map(|address| host_of(address));
     edge_hosts(own.chain(edge.hosts.iter().map(String::as_str)))
 }

@@ -58,8 +58,7 @@ impl CompanyFiles {
 
     pub(super) fn cas(&self) -> Result<Option<CaBundle>, Failure> {
         let load = |ca| CaBundle::load(ca, self.crl.as_deref());
-        let cas = self.ca.as_ref().map(load).transpose();
-        let cas = cas.context(format!("{} company_ca", self.section))?;
+        let cas = self.ca.as_ref().map(load).transpose().context(format!("{} company_ca", self.section))?;
         // This only leaves out joined texts that would mix the trusts. Later checks report a mix that remains.
         let own = self.own_cas.iter().flat_map(|ca| CaBundle::load_own(ca, None));
         Ok(cas.map(|cas| own.fold(cas, |cas, own| cas.distinct_from(own.cas()).unwrap_or(cas))))
@@ -67,8 +66,7 @@ impl CompanyFiles {
 
     pub(super) fn certificate(&self) -> Result<Option<CompanyCertificate>, Failure> {
         let load = |[cert, key]: &[PathBuf; 2]| CompanyCertificate::load(cert, key, self.access);
-        let certificate = self.cert_and_key.as_ref().map(load).transpose();
-        certificate.context(format!("{} company_cert", self.section))
+        self.cert_and_key.as_ref().map(load).transpose().context(format!("{} company_cert", self.section))
     }
 }
 
@@ -167,8 +165,7 @@ impl CompanyPeers {
 }
 
 fn peer_name(config: &Config) -> Result<Option<PeerName>, Failure> {
-    let name = config.peers.certificate_name.as_deref().map(str::parse::<PeerName>);
-    name.transpose().context("[peers] certificate_name")
+    config.peers.certificate_name.as_deref().map(str::parse::<PeerName>).transpose().context("[peers] certificate_name")
 }
 
 /// The table `[edge] company_roles`.
@@ -181,8 +178,7 @@ pub(super) fn roles(config: &Config) -> Result<BTreeMap<StatedName, Role>, Failu
             return Err(Failure::new(format!("{KEY} lists {name} twice")));
         }
     }
-    let checked = check_company_roles(&roles, peer_name(config)?.as_ref());
-    checked.map_err(Failure::new).context(KEY)?;
+    check_company_roles(&roles, peer_name(config)?.as_ref()).map_err(Failure::new).context(KEY)?;
     Ok(roles)
 }
 

@@ -95,8 +95,7 @@ pub(super) async fn options(config: &Config, identity: Option<EdgeIdentity>) -> 
         return Err(Failure::new("[edge] max_connection_age_s must be at least 1; drop it for no limit"));
     }
     backup_address(config).await?;
-    let roles = edge.roles.iter();
-    let roles = roles.map(|(name, text)| Ok((name.clone(), role(text)?)));
+    let roles = edge.roles.iter().map(|(name, text)| Ok((name.clone(), role(text)?)));
     Ok(EdgeOptions {
         limits: limits(config)?,
         roles: roles.collect::<Result<BTreeMap<_, _>, Failure>>()?,

@@ -39,8 +39,7 @@ pub(crate) enum Format {
 
 /// Parses a filter of events, such as `info` or `conveyor_raft=debug`.
 pub(crate) fn filter(text: &str) -> Result<EnvFilter, Failure> {
-    let parsed = EnvFilter::builder().parse(text);
-    parsed.context(format!("{text:?} is not a log filter"))
+    EnvFilter::builder().parse(text).context(format!("{text:?} is not a log filter"))
 }
 
 /// Logs events that pass `filter`, and panics of any thread, unless the host has installed a subscriber.
@@ -237,8 +236,7 @@ mod tests {
 
     impl Write for Pipe {
         fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-            let sent = self.0.send(line.to_vec());
-            sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.0.send(line.to_vec()).map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(line.len())
         }
 

@@ -49,8 +49,7 @@ type Render = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// Installs the recorder. Must be called before the node starts.
 pub(super) fn install() -> Result<PrometheusHandle, Failure> {
-    let builder = PrometheusBuilder::new();
-    let builder = builder.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?;
+    let builder = PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?;
     let builder = builder.set_buckets_for_metric(Matcher::Suffix("_entries".into()), ENTRIES)?;
     let recorder = builder.install_recorder();
     let recorder = recorder.context("[metrics] listen: pass the program's own recorder to `ServerBuilder::metrics`")?;
@@ -64,8 +63,7 @@ pub(super) async fn listen(config: &Config) -> Result<Option<TcpListener>, Failu
         return Ok(None);
     };
     let address = resolve("[metrics] listen", address).await?;
-    let listener = TcpListener::bind(address).await.map(Some);
-    listener.context(format!("[metrics] listen: cannot listen on {address}"))
+    TcpListener::bind(address).await.map(Some).context(format!("[metrics] listen: cannot listen on {address}"))
 }
 
 /// The current health.
@@ -214,8 +212,7 @@ fn warn_of_summaries(text: &str) {
 /// Leaves out the series about former peers of the node with these labels, since the recorder cannot remove a series.
 fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> bool) -> String {
     fn label<'a>(line: &'a str, key: &str) -> Option<&'a str> {
-        let mut labels = line.split(['{', ',', '}']);
-        labels.find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
+        line.split(['{', ',', '}']).find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
     }
     let own = |key| own.iter().find(|(name, _)| *name == key).map(|(_, value)| value.as_str());
     let lines = text.split_inclusive('\n').filter(|line| {

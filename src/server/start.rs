@@ -202,8 +202,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
     let peers = &config.peers;
     let dir = &config.node.data_dir;
     let listen = resolve("[peers] listen", &peers.listen).await?;
-    let others = peers.list.iter().filter(|peer| peer.id != id);
-    let others = others.map(|peer| (peer.id, peer.addr.clone()));
+    let others = peers.list.iter().filter(|peer| peer.id != id).map(|peer| (peer.id, peer.addr.clone()));
     // A listener on all addresses has none that others could dial; the list may name this node.
     let own = peers.list.iter().find(|peer| peer.id == id && listen.ip().is_unspecified());
     let advertise = peers.advertise.as_ref().or(own.map(|peer| &peer.addr));
@@ -215,9 +214,10 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
         (false, _, true) => Cluster::joining(dir, credentials, listen, others),
         (false, _, false) => Cluster::new(dir, credentials, listen, others),
     };
-    let cluster = cluster.strict_expiry(peers.strict_expiry);
-    let cluster = cluster.congestion_control(peers.congestion_control);
-    let cluster = cluster.compression(peers.compression);
+    let cluster = cluster
+        .strict_expiry(peers.strict_expiry)
+        .congestion_control(peers.congestion_control)
+        .compression(peers.compression);
     Ok(match advertise {
         Some(address) => cluster.advertise(address),
         None => cluster,
@@ -226,8 +226,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
 
 pub(super) fn node_id(config: &Config) -> Result<u64, Failure> {
     let host = rustix::system::uname();
-    let id = config.node.id.resolve(&host.nodename().to_string_lossy());
-    id.map_err(Failure::new)
+    config.node.id.resolve(&host.nodename().to_string_lossy()).map_err(Failure::new)
 }
 
 #[cfg(test)]

@@ -78,8 +78,7 @@ impl Part {
     fn reopen(self) -> Result<Self, Failure> {
         let Self { file, path, .. } = self;
         drop(file);
-        let reopened = File::open(&path).and_then(|file| Self::claim(file, &path));
-        reopened.context(path.display())
+        File::open(&path).and_then(|file| Self::claim(file, &path)).context(path.display())
     }
 
     fn has_its_name(&self) -> bool {

@@ -59,8 +59,7 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     let out = args.out.unwrap_or_else(|| format!("{}.snapshot", args.id).into());
     if out == Path::new("-") {
         let none = (0, Hash::new(&SHA256));
-        let fetched = Fetching::new(backup, &id, io::stdout(), none).run();
-        let (size, _) = fetched.await?;
+        let (size, _) = Fetching::new(backup, &id, io::stdout(), none).run().await?;
         note!("{} bytes of {id}", count(size));
         return Ok(());
     }
@@ -186,8 +185,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             }
             self.bar.set_length(whole.0);
         }
-        let written = self.out.write_all(&chunk.data);
-        written.and_then(|()| self.out.flush()).context("cannot write")?;
+        self.out.write_all(&chunk.data).and_then(|()| self.out.flush()).context("cannot write")?;
         self.hash.update(&chunk.data);
         self.at += chunk.data.len() as u64;
         self.bar.set_position(self.at);

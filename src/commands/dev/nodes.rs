@@ -170,8 +170,7 @@ async fn status(endpoint: &str, operator: &EdgeIdentity) -> Result<StatusRespons
         let channel = connect(endpoint, Some(operator)).await?;
         read(ClusterClient::new(channel).status(StatusRequest {}).await)
     };
-    let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
-    answer.unwrap_or_else(|_| Err(Failure::new("it does not answer in time")))
+    tokio::time::timeout(STATUS_TIMEOUT, ask).await.unwrap_or_else(|_| Err(Failure::new("it does not answer in time")))
 }
 
 /// The leader that all members follow. A node that was removed in an earlier run follows none.

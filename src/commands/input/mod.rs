@@ -87,8 +87,7 @@ impl Source {
             let file = io::stdin().as_fd().try_clone_to_owned().map(File::from);
             return file.and_then(of_file).context("cannot read standard input");
         }
-        let opened = File::open(path).and_then(of_file);
-        opened.context(format!("cannot read {}", path.display()))
+        File::open(path).and_then(of_file).context(format!("cannot read {}", path.display()))
     }
 
     /// Reads what a command has printed with `-o json` or `-o yaml`, from a file or from standard input for `-`.

@@ -46,8 +46,7 @@ fn file(bytes: &[u8]) -> tempfile::NamedTempFile {
 }
 
 fn lines(bytes: &[u8]) -> Vec<(u64, bool)> {
-    let items = items(Box::new(Cursor::new(bytes.to_vec())), Shape::Object);
-    items.map(|it| (it.place.line, it.value.is_ok())).collect()
+    items(Box::new(Cursor::new(bytes.to_vec())), Shape::Object).map(|it| (it.place.line, it.value.is_ok())).collect()
 }
 
 #[test]
@@ -141,14 +140,12 @@ fn a_very_long_line_takes_bounded_memory() {
 #[test]
 fn an_argument_counts_as_a_line() {
     let arguments = vec!["{\"Noop\":\n{}}".into(), "[\"Noop\", \"Noop\"]".into()];
-    let items = Source::of_arguments(arguments, Shape::Object).items;
-    let places: Vec<_> = items.map(|it| it.place.to_string()).collect();
+    let places: Vec<_> = Source::of_arguments(arguments, Shape::Object).items.map(|it| it.place.to_string()).collect();
     assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
 }
 
 fn of_argument(text: &str) -> Vec<Result<Value, String>> {
-    let items = Source::of_arguments(vec![text.to_owned()], Shape::Any).items;
-    items.map(|item| item.value).collect()
+    Source::of_arguments(vec![text.to_owned()], Shape::Any).items.map(|item| item.value).collect()
 }
 
 #[test]

@@ -235,8 +235,7 @@ pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
         MembersCommand::Demote { node, change } => (change, Change::Demote(node), node),
     };
     let client = Client::new(change.client)?;
-    let done = make(&client, requested, change.expected, None).await;
-    done.context(format!("node {node}"))
+    make(&client, requested, change.expected, None).await.context(format!("node {node}"))
 }
 
 async fn add(node: u64, learner: bool, new: NewMemberArgs, change: ChangeArgs) -> Result<(), Failure> {
@@ -300,8 +299,7 @@ async fn promote(node: u64, wait: bool, change: ChangeArgs) -> Result<(), Failur
         return already_done(&client, &view, learner, false).await;
     }
     let awaited = wait.then_some(learner);
-    let done = make(&client, Change::Promote(node), change.expected, awaited).await;
-    done.context(format!("node {node}"))
+    make(&client, Change::Promote(node), change.expected, awaited).await.context(format!("node {node}"))
 }
 
 async fn update(args: MembersUpdateArgs) -> Result<(), Failure> {
@@ -573,7 +571,7 @@ async fn wait_at(client: Client, endpoint: String, ask: Ask, new: Member) {
 fn votes(view: &MembershipResponse, new: &Member) -> bool {
     let is_new = |one: &Member| (one.node_id, &one.incarnation) == (new.node_id, &new.incarnation);
     let votes = |one: &Member| one.standing() == Standing::Voter && is_new(one);
-    let committed = view.committed.as_ref();
-    committed
+    view.committed
+        .as_ref()
         .is_some_and(|configuration| configuration.old_voters.is_empty() && configuration.members.iter().any(votes))
 }

@@ -72,8 +72,7 @@ pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Fa
 /// Whether the replica is listed as a member or as waiting.
 fn is_listed(view: &MembershipResponse, member: &Member) -> bool {
     let members = view.in_force.iter().flat_map(|configuration| &configuration.members);
-    let mut all = members.chain(&view.waiting);
-    all.any(|one| (one.node_id, &one.incarnation) == (member.node_id, &member.incarnation))
+    members.chain(&view.waiting).any(|one| (one.node_id, &one.incarnation) == (member.node_id, &member.incarnation))
 }
 
 /// The releases of the members, by node id.

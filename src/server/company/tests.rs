@@ -98,8 +98,7 @@ impl Pod {
 
     /// What `config check` says.
     async fn check(&self, settings: &str) -> String {
-        let loaded = ServeArgs::default().load(Some(&self.settings(settings)), &[]);
-        let (config, _) = loaded.expect("valid keys");
+        let (config, _) = ServeArgs::default().load(Some(&self.settings(settings)), &[]).expect("valid keys");
         let mut said = certificate_warnings(&config).await;
         said.extend(dry_run(&config).await.err().map(|error| format!("error: {error}")));
         said.join("\n")
@@ -201,8 +200,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
     let mut options = ClientOptions::new([&endpoint], Some(identity));
     options.deadline = Duration::from_secs(30);
     let client = Client::new(options).expect("a client");
-    let applied = client.propose_once_to::<InMemory<Total>>(&1).await;
-    applied.expect("applied");
+    client.propose_once_to::<InMemory<Total>>(&1).await.expect("applied");
     assert_eq!(lock(&seen).as_deref(), Some("billing.test"));
 
     let unlisted = pod.client(&pod.ca.issue(&["a.test"]), ExpectedServer::DialledHost);
@@ -496,8 +494,7 @@ async fn a_client_presents_its_old_certificate_only_if_the_new_one_is_refused() 
     let [old, early, new] = [0, end, 1000].map(|from| pod.ca.leaf(&["billing.test"]).valid(from, 2 * end).issue());
     let files = Arc::new(Mutex::new(pod.client(&old, ExpectedServer::DialledHost)));
     let read = Arc::clone(&files);
-    let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone()));
-    let client = client.expect("loaded");
+    let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone())).expect("loaded");
 
     *lock(&files) = pod.client(&early, ExpectedServer::DialledHost);
     connect(&endpoint, Some(&client)).await.expect("the old one");

@@ -37,14 +37,12 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         host_port("[edge] advertise", &address, 1)?;
     }
     path_text("[node] data_dir", &config.node.data_dir)?;
-    let backups = config.backup.dir.as_deref();
-    backups.map_or(Ok(()), |dir| path_text("[backup] dir", dir))
+    config.backup.dir.as_deref().map_or(Ok(()), |dir| path_text("[backup] dir", dir))
 }
 
 /// The socket address of a listener's `HOST:PORT`.
 pub(crate) async fn resolve(key: &str, address: &str) -> Result<SocketAddr, Failure> {
-    let found = crate::quic::resolve(address).await;
-    let found = found.context(format!("{key}: cannot resolve {address:?}"))?;
+    let found = crate::quic::resolve(address).await.context(format!("{key}: cannot resolve {address:?}"))?;
     let none = || Failure::new(format!("{key}: {address:?} has no address"));
     found.first().copied().ok_or_else(none)
 }

@@ -43,8 +43,7 @@ fn config_map(text: &str) -> Result<Vec<(&'static str, &'static str, i64)>, Stri
     let mut found = Vec::new();
     for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
         let value = value.trim();
-        let number = value.parse::<i64>();
-        let number = number.map_err(|_| format!("{CONFIG_MAP}: {name} is {value:?}, not a number"));
+        let number = value.parse::<i64>().map_err(|_| format!("{CONFIG_MAP}: {name} is {value:?}, not a number"));
         match name {
             "election_timeout_ms" => {
                 let least = number?;

@@ -38,8 +38,7 @@ impl Section {
                 "the program cannot have a section [{name}] of its own: the node uses that name"
             )));
         }
-        let keys = settings.table.remove(name);
-        let mut keys = keys.unwrap_or_else(|| Table::new().into());
+        let mut keys = settings.table.remove(name).unwrap_or_else(|| Table::new().into());
         while let Err(error) = (self.accept)(keys.clone()) {
             let text = error.to_string();
             let is_named =

@@ -63,8 +63,7 @@ pub(super) fn load(
         set.map_err(|why| Failure::new(format!("environment: {name}: {why}")))?;
     }
     for (section, key, value) in flags {
-        let set = settings.set(section, key, value, "a flag");
-        set.map_err(Failure::new)?;
+        settings.set(section, key, value, "a flag").map_err(Failure::new)?;
     }
     for section in sections {
         section.take(&mut settings, &source)?;
@@ -75,8 +74,7 @@ pub(super) fn load(
     kubernetes::fill(&mut settings, &pod, file.is_some()).map_err(Failure::new)?;
     if settings.is_true("peers", "single") && settings.get("peers", "advertise").is_none() {
         // A cluster of one has no peers until it gets an address for them.
-        let set = settings.set_default("peers", "listen", "127.0.0.1:0", "default with single");
-        set.map_err(Failure::new)?;
+        settings.set_default("peers", "listen", "127.0.0.1:0", "default with single").map_err(Failure::new)?;
     }
     if file.is_none() && settings.table.is_empty() {
         return Err(Failure::new(format!(

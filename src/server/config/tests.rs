@@ -36,8 +36,7 @@ fn from(text: &str, env: &[(&str, &str)], flags: Vec<Setting>) -> Result<Config,
     let mut file = tempfile::NamedTempFile::new().expect("file");
     file.write_all(text.as_bytes()).expect("write");
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
-    let loaded = load(Some(file.path()), env, flags, &[]);
-    loaded.map(|(config, _)| config).map_err(|failure| failure.to_string())
+    load(Some(file.path()), env, flags, &[]).map(|(config, _)| config).map_err(|failure| failure.to_string())
 }
 
 #[test]
@@ -107,8 +106,7 @@ fn known(variable: &str) -> Vec<String> {
     let (_, names) = error.split_once("expected").expect(variable);
     // Where it is follows.
     let names = names.split(" in `").next().unwrap_or_default();
-    let names = names.split('`').skip(1).step_by(2);
-    names.map(str::to_owned).collect()
+    names.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 /// Each key at a value that is not its default.

@@ -176,8 +176,7 @@ pub(crate) fn digest(hex: &str) -> &str {
 
 /// Unix time in milliseconds as an RFC 3339 timestamp.
 pub(crate) fn time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok();
-    let time = time.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.map_or_else(|| format!("{ms} ms"), |time| time.to_string())
 }
 

@@ -17,8 +17,7 @@ const NO_THREADS: &str = "cannot start the runtime, because no more threads can 
 
 /// The number of workers that Tokio starts by default.
 pub(super) fn full_size() -> usize {
-    let set = std::env::var("TOKIO_WORKER_THREADS").ok();
-    let set = set.and_then(|text| text.parse().ok());
+    let set = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     set.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)
 }
 

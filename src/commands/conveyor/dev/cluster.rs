@@ -33,8 +33,7 @@ impl DevCluster {
         warn_of_file_system(folder)?;
         let mut cluster = Self { nodes: Vec::new(), edges: Vec::new() };
         for (id, ports) in (1..).zip(&folder.ports) {
-            let started = start_node(folder, id, *ports, budgets).await;
-            let (node, edge) = started.context(format!("node {id}"))?;
+            let (node, edge) = start_node(folder, id, *ports, budgets).await.context(format!("node {id}"))?;
             cluster.nodes.push(node);
             cluster.edges.push(edge);
         }
@@ -47,8 +46,7 @@ impl DevCluster {
 
     /// The client endpoints of the nodes, in order.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        let urls = self.edges.iter().map(|edge| format!("http://{}", edge.address()));
-        urls.collect()
+        self.edges.iter().map(|edge| format!("http://{}", edge.address())).collect()
     }
 
     pub(super) fn leader(&self) -> Option<&RaftNode> {
@@ -57,16 +55,14 @@ impl DevCluster {
     }
 
     pub(super) fn commit_index(&self) -> u64 {
-        let indexes = self.nodes.iter().map(|node| node.status().commit_index);
-        indexes.max().unwrap_or_default()
+        self.nodes.iter().map(|node| node.status().commit_index).max().unwrap_or_default()
     }
 
     /// Waits for a leader that has applied an entry of its own term, and with it everything committed before
     /// (Raft paper, section 8).
     pub(super) async fn wait_until_ready(&self, timeout: Duration) -> Result<(), Failure> {
         let ready = |leader: &&RaftNode| leader.applied().id.term == leader.current_term();
-        let found = self.wait_for(timeout, || self.leader().filter(ready));
-        found.await.map(drop)
+        self.wait_for(timeout, || self.leader().filter(ready)).await.map(drop)
     }
 
     pub(super) async fn wait_for_leader(&self, timeout: Duration) -> Result<&RaftNode, Failure> {
@@ -103,8 +99,7 @@ impl DevCluster {
     /// Waits until all nodes have applied `index` and reached the same index. Returns their states.
     pub(super) async fn agree(&self, index: u64, timeout: Duration) -> Result<Vec<State>, Failure> {
         for node in &self.nodes {
-            let waited = node.wait_applied(index, timeout).await;
-            waited.context(format!("node {}", node.id()))?;
+            node.wait_applied(index, timeout).await.context(format!("node {}", node.id()))?;
         }
         let give_up = Instant::now() + timeout;
         loop {

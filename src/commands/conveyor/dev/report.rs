@@ -44,8 +44,7 @@ impl Report {
     /// Builds the report from `states`, the nodes' states in order, all at one index.
     pub(super) fn new(cluster: &DevCluster, tally: Tally, states: &[State]) -> Self {
         let endpoints = cluster.endpoints();
-        let nodes = cluster.nodes().iter().zip(states).zip(endpoints);
-        let nodes = nodes.map(|((node, state), endpoint)| Node {
+        let nodes = cluster.nodes().iter().zip(states).zip(endpoints).map(|((node, state), endpoint)| Node {
             node: node.id(),
             applied_index: state.id.index,
             digest: format!("{:032x}", state.digest),

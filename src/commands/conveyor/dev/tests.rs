@@ -28,8 +28,7 @@ fn item(number: u64) -> Item {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let folder = Folder::open(None, 3).expect("folder");
-    let cluster = DevCluster::start(&folder, Budgets::default()).await;
-    let cluster = cluster.expect("cluster");
+    let cluster = DevCluster::start(&folder, Budgets::default()).await.expect("cluster");
     cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let leader = cluster.leader().expect("leader").clone();
     let (send, receive) = mpsc::channel(16);
@@ -69,8 +68,7 @@ async fn commands_that_the_leader_refuses_are_not_overtaken() {
         send.send(item(number)).await.expect("taken");
     }
     drop(send);
-    let tally = Feeder::new(&cluster, None, false).run(receive).await;
-    let tally = tally.expect("fed");
+    let tally = Feeder::new(&cluster, None, false).run(receive).await.expect("fed");
     let counts = (tally.unchanged, tally.rejected.count, tally.applied);
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);
     cluster.shutdown().await;

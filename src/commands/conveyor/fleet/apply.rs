@@ -108,8 +108,7 @@ fn check(config: &PipelineConfig) -> Result<(), Failure> {
 }
 
 fn tell_what_is_ignored(manifests: &Manifests) {
-    let skipped = manifests.skipped.iter();
-    let skipped: Vec<_> = skipped.map(|(kind, count)| format!("{count} {kind}")).collect();
+    let skipped: Vec<_> = manifests.skipped.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     if !skipped.is_empty() {
         note!("note: skipped {}: the router keeps only pipelines", skipped.join(", "));
     }

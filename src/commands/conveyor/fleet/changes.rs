@@ -119,8 +119,7 @@ impl Editor {
         let mut made = vec![self.dry_run; steps.len()];
         let outcome = if self.dry_run { Ok(()) } else { self.propose(&steps, &mut made).await };
         let applied = made.iter().filter(|made| **made).count() as u64;
-        let steps = steps.into_iter().zip(made);
-        let done = steps.filter(|(step, made)| *made || !step.is_needed());
+        let done = steps.into_iter().zip(made).filter(|(step, made)| *made || !step.is_needed());
         self.report(&Vec::from_iter(done.flat_map(|(step, _)| step.1)))?;
         outcome.map_err(|failure| after_applying(applied, failure))
     }

@@ -38,8 +38,7 @@ pub(super) fn service_of(stage: &Stage) -> &str {
 }
 
 fn services<'a>(config: &'a PipelineConfig, types: &[StageType]) -> Vec<&'a str> {
-    let stages = config.stages.iter();
-    stages.filter(|stage| types.contains(&stage.stage_type())).map(service_of).collect()
+    config.stages.iter().filter(|stage| types.contains(&stage.stage_type())).map(service_of).collect()
 }
 
 fn steps(config: &PipelineConfig) -> Vec<&str> {

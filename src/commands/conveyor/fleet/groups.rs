@@ -187,8 +187,7 @@ impl From<GroupRecord> for Group {
 impl Group {
     /// Reads the group with its offsets.
     async fn read(client: &Client, id: &str) -> Result<Self, Failure> {
-        let found = client.cluster.get_group(id, CURRENT).await;
-        let Some(record) = found.map_err(unanswered)?.group else {
+        let Some(record) = client.cluster.get_group(id, CURRENT).await.map_err(unanswered)?.group else {
             let all = all(client).await?;
             return Err(not_found("group", id, all.iter().map(|group| &*group.id)));
         };
@@ -317,8 +316,7 @@ fn describe(group: &Group, view: &View) {
     view.field("Generation", &group.generation.to_string());
     if !group.members.is_empty() {
         say!("");
-        let rows = group.members.iter();
-        let rows = rows.map(|member| [member.service_id.clone(), ranges(&member.partitions)]);
+        let rows = group.members.iter().map(|member| [member.service_id.clone(), ranges(&member.partitions)]);
         view.table(["MEMBER", "PARTITIONS"], rows);
     }
     if group.offsets.is_empty() {
@@ -326,8 +324,7 @@ fn describe(group: &Group, view: &View) {
     }
     let number = |known: Option<u64>| known.map(|number| number.to_string()).unwrap_or_default();
     let rows = group.offsets.iter().map(|offset| {
-        let mut members = group.members.iter();
-        let owner = members.find(|member| member.partitions.contains(&offset.partition));
+        let owner = group.members.iter().find(|member| member.partitions.contains(&offset.partition));
         [
             offset.source.clone(),
             offset.partition.to_string(),
@@ -351,8 +348,7 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let mut wanted = BTreeMap::new();
     if let Some(file) = &args.target.from_file {
         let saved = saved::<Saved>(file, "groups describe")?;
-        let saved = saved.iter().flat_map(|group| &group.offsets);
-        let selected = saved.filter(|offset| selection.has(offset));
+        let selected = saved.iter().flat_map(|group| &group.offsets).filter(|offset| selection.has(offset));
         wanted.extend(selected.map(|committed| (place(committed), committed.offset)));
     } else {
         let named = selection.source.iter();
@@ -393,8 +389,7 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
         };
         let selected: Vec<_> = group.offsets.iter().filter(|offset| args.selection.has(offset)).collect();
         if args.selection.source.is_none() {
-            let changes = selected.into_iter().map(deleted);
-            let changes = changes.chain([Change::new("group", &id, "deleted")]).collect();
+            let changes = selected.into_iter().map(deleted).chain([Change::new("group", &id, "deleted")]).collect();
             steps.push(Step(RouterCommand::DeleteGroup { group_id: id }, changes));
             continue;
         }

@@ -79,8 +79,7 @@ pub(super) fn not_found<'a>(kind: &str, wanted: &str, ids: impl Iterator<Item = 
     let mut similar: Vec<_> = ids.map(|id| (likeness(id), id)).collect();
     similar.retain(|(likeness, _)| *likeness >= SIMILAR);
     similar.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let similar = similar.iter().take(SUGGESTED);
-    let similar: Vec<_> = similar.map(|(_, id)| format!("{id:?}")).collect();
+    let similar: Vec<_> = similar.iter().take(SUGGESTED).map(|(_, id)| format!("{id:?}")).collect();
     let hint = if similar.is_empty() {
         format!("`{kind}s list` shows all")
     } else {
@@ -96,8 +95,7 @@ fn a_name_is_found_in_its_own_namespace_only() {
         let namespace = namespace.map(str::to_owned);
         let names: Vec<_> = names.iter().copied().map(str::to_owned).collect();
         let all = vec!["bank/orders", "default/clicks", "plain", "shop/plain"];
-        let found = NamespaceArgs { namespace }.find("pipeline", &names, all, |it| it);
-        found.map_err(|failure| failure.to_string())
+        NamespaceArgs { namespace }.find("pipeline", &names, all, |it| it).map_err(|failure| failure.to_string())
     };
     let found = find(None, &["plain", "clicks", "bank/orders", "default/clicks"]);
     assert_eq!(found, Ok(vec!["plain", "default/clicks", "bank/orders"]));

@@ -130,8 +130,7 @@ impl Selection {
     }
 
     fn among(&self, all: impl IntoIterator<Item = Position>) -> Positions {
-        let all = all.into_iter().map(|position| (position.key(), position));
-        all.filter(|(key, _)| self.has(key)).collect()
+        all.into_iter().map(|position| (position.key(), position)).filter(|(key, _)| self.has(key)).collect()
     }
 
     async fn read(&self, client: &Client) -> Result<Positions, Failure> {

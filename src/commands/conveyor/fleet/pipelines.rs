@@ -222,8 +222,7 @@ impl From<PipelineDescription> for Pipeline {
 
 fn silent<'a>(stages: impl Iterator<Item = &'a StageDescription>) -> BTreeSet<String> {
     let sidecars = stages.flat_map(|stage| &stage.sidecars);
-    let silent = sidecars.filter(|sidecar| sidecar.state == "silent");
-    silent.map(|sidecar| sidecar.sidecar_id.clone()).collect()
+    sidecars.filter(|sidecar| sidecar.state == "silent").map(|sidecar| sidecar.sidecar_id.clone()).collect()
 }
 
 /// Names the first of some silent sidecars, and counts the others.
@@ -295,8 +294,7 @@ pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
 }
 
 async fn read(client: &Client, id: &str) -> Result<Vec<Pipeline>, Failure> {
-    let all = reads::pipelines(client, id).await?;
-    Ok(all.into_iter().map(Pipeline::from).collect())
+    Ok(reads::pipelines(client, id).await?.into_iter().map(Pipeline::from).collect())
 }
 
 /// The line of `top` that counts the pipelines by state.

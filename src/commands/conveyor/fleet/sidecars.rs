@@ -238,8 +238,7 @@ pub(crate) async fn run(args: SidecarsArgs) -> Result<(), Failure> {
 }
 
 async fn read(client: &Client, id: &str) -> Result<Vec<Sidecar>, Failure> {
-    let all = reads::sidecars(client, id).await?;
-    Ok(all.into_iter().map(Sidecar::from).collect())
+    Ok(reads::sidecars(client, id).await?.into_iter().map(Sidecar::from).collect())
 }
 
 async fn find(client: &Client, namespace: &NamespaceArgs, names: &[String]) -> Result<Vec<Sidecar>, Failure> {

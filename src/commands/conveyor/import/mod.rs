@@ -135,8 +135,7 @@ impl Writer {
         // Pipelines sort last, so that none starts before its offsets and checkpoints are there.
         for batch in small.chunks(BATCH).chain(large.chunks(1)) {
             let commands = batch.iter().flat_map(|&(name, record)| {
-                let commands = record.commands(new.contains_key(name));
-                commands.into_iter().map(move |command| (name, command))
+                record.commands(new.contains_key(name)).into_iter().map(move |command| (name, command))
             });
             self.send(commands).await?;
         }

@@ -98,8 +98,7 @@ impl<'a> Resource<'a> {
                     "duplicate field {field:?} {place}: remove one, or separate resources by a line of ---"
                 )));
             }
-            let mut keys = fields.values.keys();
-            let field = keys.find(|key| !known.contains(key) && !ignored.contains(key));
+            let field = fields.values.keys().find(|key| !known.contains(key) && !ignored.contains(key));
             field.map_or(Ok(()), |field| unknown(field, place, known))
         };
         let known = ["apiVersion", "kind", "metadata", "spec"];
@@ -109,8 +108,7 @@ impl<'a> Resource<'a> {
         let known = ["source", "steps", "sink", "enabled", "dlq"];
         check(&self.spec, "in spec", &known, &[])?;
         // Nothing in `dlq` affects routes, unless it belongs to `spec`.
-        let mut keys = self.dlq.values.keys();
-        let misplaced = keys.find(|key| strsim::osa_distance(key, "steps") <= 1);
+        let misplaced = self.dlq.values.keys().find(|key| strsim::osa_distance(key, "steps") <= 1);
         misplaced.map_or(Ok(()), |field| unknown(field, "in spec.dlq", &DLQ))
     }
 
@@ -149,8 +147,7 @@ impl<'a> Resource<'a> {
         let source = required(spec.get("source"), "spec.source")?;
         let sink = required(spec.get("sink"), "spec.sink")?;
         let steps = spec.get("steps").items("spec.steps")?.iter();
-        let steps = steps.map(|step| required(step, "an item of spec.steps"));
-        let steps = steps.collect::<Result<Vec<_>, _>>()?;
+        let steps = steps.map(|step| required(step, "an item of spec.steps")).collect::<Result<Vec<_>, _>>()?;
         let stage = |suffix: &str, kind: StageType, service: String| Stage {
             id: format!("{name}-{suffix}"),
             name: service.clone(),

@@ -16,8 +16,7 @@ spec:
 
 fn read(text: &str) -> Result<Manifests, String> {
     let mut all = Manifests::default();
-    let added = all.add_text(text).map_err(|failure| failure.to_string());
-    added.map(|()| all)
+    all.add_text(text).map_err(|failure| failure.to_string()).map(|()| all)
 }
 
 fn only(text: &str) -> PipelineConfig {

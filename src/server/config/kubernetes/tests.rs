@@ -28,8 +28,7 @@ fn origin<'a>(origins: &'a Origins, section: &str, key: &str) -> &'a str {
 fn five_variables_are_all_that_a_pod_needs() {
     let (config, origins) = from(&pod("conveyor-raft-1")).expect("settings");
     assert_eq!(config.node.id, NodeId::Number(2));
-    let listed = config.peers.list.iter();
-    let listed: Vec<_> = listed.map(|peer| (peer.id, peer.addr.as_str())).collect();
+    let listed: Vec<_> = config.peers.list.iter().map(|peer| (peer.id, peer.addr.as_str())).collect();
     assert_eq!(
         listed,
         [
