@@ -94,8 +94,8 @@ fn compare(dir: &str, files: BTreeMap<String, Vec<u8>>) {
 fn open_new_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
     let closed = include_str!("released/v0_1_3/exhaustive.txt");
     for file in &descriptors.file {
-        let messages = file.message_type.iter().map(|it| it.name());
-        let names = messages.chain(file.enum_type.iter().map(|it| it.name()));
+        let messages = file.message_type.iter().map(|message| message.name());
+        let names = messages.chain(file.enum_type.iter().map(|enumeration| enumeration.name()));
         for name in names.filter(|name| !closed.lines().any(|line| line == *name)) {
             let path = format!(".{}.{name}", file.package());
             builder = builder.type_attribute(path, "#[non_exhaustive]");
@@ -140,7 +140,7 @@ fn conveyors_names_and_numbers_are_kept() {
     let pool = pool.expect("descriptors");
     let ours = |name: &str| name.starts_with("conveyor_etl.");
     let mut lines = BTreeSet::new();
-    for message in pool.all_messages().filter(|it| ours(it.full_name())) {
+    for message in pool.all_messages().filter(|message| ours(message.full_name())) {
         let (name, fields) = (message.full_name(), message.fields());
         // Fields from 100 on are ours, and Conveyor's programs skip them.
         lines.extend(fields.filter(|field| field.number() < 100).map(|field| {
@@ -150,7 +150,7 @@ fn conveyors_names_and_numbers_are_kept() {
             format!("{name} {number} {name_of}: {count:?} {kind:?} {oneof:?}")
         }));
     }
-    for each in pool.all_enums().filter(|it| ours(it.full_name())) {
+    for each in pool.all_enums().filter(|enumeration| ours(enumeration.full_name())) {
         let (name, values) = (each.full_name(), each.values());
         lines.extend(values.map(|value| format!("{name} {} {}", value.number(), value.name())));
     }

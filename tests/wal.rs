@@ -289,7 +289,7 @@ fn a_log_gives_its_memory_back_once_it_is_quiet() {
     node.wait(id);
     let written = batch.iter().cycle().take(600).chain(&unwritten);
     let found = node.all();
-    assert!(found.iter().map(|it| &it.payload).eq(written.map(|it| &it.payload)));
+    assert!(found.iter().map(|entry| &entry.payload).eq(written.map(|entry| &entry.payload)));
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn yaml(name: &str) -> Vec<Value> {
 /// The resource of this kind, the first of several.
 fn resource(kind: &str) -> Value {
     let mut all = yaml("kubernetes.yaml").into_iter();
-    all.find(|it| it["kind"] == kind).expect(kind)
+    all.find(|resource| resource["kind"] == kind).expect(kind)
 }
 
 /// What a pod is made of.
@@ -103,7 +103,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     let variables = pod()["containers"][0]["env"].take();
     let variables = variables.as_array().expect("variables");
     let value = |name: &str| {
-        let given = variables.iter().find(|it| it["name"] == name).expect(name);
+        let given = variables.iter().find(|variable| variable["name"] == name).expect(name);
         let value = given["value"].as_str().map(str::to_owned);
         (name.to_owned(), value.expect(name))
     };
@@ -112,7 +112,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     assert_eq!(set["spec"]["replicas"].to_string(), values[1].1);
     assert_eq!(set["spec"]["serviceName"], values[2].1.as_str());
     for (name, field) in [("POD_NAME", "metadata.name"), ("NAMESPACE", "metadata.namespace")] {
-        let given = variables.iter().find(|it| it["name"] == name).expect(name);
+        let given = variables.iter().find(|variable| variable["name"] == name).expect(name);
         assert_eq!(given["valueFrom"]["fieldRef"]["fieldPath"], field);
     }
     let check = |node: &str| {
@@ -180,7 +180,7 @@ fn the_stateful_set_can_bootstrap_and_restart_a_cluster() {
     // The first is not ready before the second is there.
     assert_eq!(set["podManagementPolicy"], "Parallel");
     let all = yaml("kubernetes.yaml");
-    let headless = all.iter().find(|it| it["metadata"]["name"] == set["serviceName"]);
+    let headless = all.iter().find(|resource| resource["metadata"]["name"] == set["serviceName"]);
     let headless = &headless.expect("its service")["spec"];
     assert_eq!(headless["publishNotReadyAddresses"], true);
     assert_eq!(headless["clusterIP"], "None");
@@ -213,7 +213,7 @@ fn the_stateful_set_can_bootstrap_and_restart_a_cluster() {
 fn alerts_and_dashboard_are_complete() {
     let alerts = yaml("alerts.yaml").remove(0);
     let groups = alerts["groups"].as_array().expect("groups");
-    let rules = groups.iter().flat_map(|it| it["rules"].as_array().expect("rules"));
+    let rules = groups.iter().flat_map(|group| group["rules"].as_array().expect("rules"));
     let mut names = Vec::new();
     for rule in rules {
         let name = rule["alert"].as_str().expect("a name");
@@ -388,7 +388,8 @@ fn image() -> Vec<(String, String)> {
 fn the_image_has_the_program_at_the_path_that_the_others_use() {
     let image = image();
     let of = |word: &str| {
-        let found: Vec<_> = image.iter().filter(|it| it.0 == word).map(|it| &*it.1).collect();
+        let found: Vec<_> =
+            image.iter().filter(|instruction| instruction.0 == word).map(|instruction| &*instruction.1).collect();
         assert!(!found.is_empty(), "{word}");
         found
     };
@@ -428,15 +429,15 @@ fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("TOML");
     let version = manifest["package"]["rust-version"].as_str().expect("a version");
     let image = image();
-    let first = image.iter().find(|it| it.0 == "FROM").expect("a stage");
+    let first = image.iter().find(|instruction| instruction.0 == "FROM").expect("a stage");
     assert_eq!(first.1, format!("rust:{version}-bookworm AS build"));
     // Build output and private keys are not part of it.
     let ignored = file("Dockerfile.dockerignore");
     let at = |name: &str| ignored.lines().position(|line| line == name).expect(name);
     // The last pattern that matches decides.
     let source = at("!src/quic/certs");
-    assert!(["target", ".git", "**/*certs"].map(at).iter().all(|it| *it < source));
-    assert!(["**/*.key", "**/*.secret"].map(at).iter().all(|it| *it > source));
+    assert!(["target", ".git", "**/*certs"].map(at).iter().all(|place| *place < source));
+    assert!(["**/*.key", "**/*.secret"].map(at).iter().all(|place| *place > source));
 }
 
 /// The first of the ports that three nodes take, each two and ten behind the one before; all are free now.
@@ -492,6 +493,6 @@ fn the_unit_can_write_where_the_manual_puts_backups() {
     let (_, section) = manual.split_once("[backup]\n").expect("the section");
     let dir = Path::new(section.split('"').nth(1).expect("a directory"));
     let unit = file("conveyor-raft.service");
-    let mut writable = unit.lines().filter_map(|it| it.strip_prefix("ReadWritePaths=-"));
-    assert!(writable.any(|it| dir.starts_with(it)), "{dir:?}");
+    let mut writable = unit.lines().filter_map(|line| line.strip_prefix("ReadWritePaths=-"));
+    assert!(writable.any(|path| dir.starts_with(path)), "{dir:?}");
 }

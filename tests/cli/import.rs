@@ -38,7 +38,7 @@ impl Old {
     }
 
     fn offsets(&self, source: &str, partitions: impl Iterator<Item = u32>) -> BTreeMap<String, PartitionOffsets> {
-        let offsets = partitions.map(|it| (it, self.offset)).collect();
+        let offsets = partitions.map(|partition| (partition, self.offset)).collect();
         [(source.to_owned(), PartitionOffsets { offsets })].into()
     }
 
@@ -58,15 +58,15 @@ impl Old {
         let method = call.uri().path().strip_prefix(package).unwrap_or_default();
         match method.trim_start_matches("checkpoint.CheckpointService/") {
             "registry.ServiceRegistry/ListServices" => unary(call, |()| Some(services())).await,
-            "GetSourceOffset" => unary(call, |it| self.source(&it)).await,
-            "GetGroupOffsets" => unary(call, |it| self.group(&it)).await,
-            "GetCheckpoint" => unary(call, |it| self.checkpoint(&it)).await,
+            "GetSourceOffset" => unary(call, |asked| self.source(&asked)).await,
+            "GetGroupOffsets" => unary(call, |asked| self.group(&asked)).await,
+            "GetCheckpoint" => unary(call, |asked| self.checkpoint(&asked)).await,
             "GetWatermark" => {
-                let answer = |it: GetWatermarkRequest| GetWatermarkResponse {
-                    watermarks: self.watermarks(&it.source_id),
+                let answer = |asked: GetWatermarkRequest| GetWatermarkResponse {
+                    watermarks: self.watermarks(&asked.source_id),
                     global_watermark: Some(Watermark::default()),
                 };
-                unary(call, |it| Some(answer(it))).await
+                unary(call, |asked| Some(answer(asked))).await
             }
             "GetPipelineCheckpoints" => {
                 let all = GetPipelineCheckpointsResponse {
@@ -83,7 +83,7 @@ impl Old {
     fn source(&self, asked: &GetOffsetRequest) -> Option<GetOffsetResponse> {
         let known = ["orders", "clicks"].contains(&asked.source_id.as_str());
         self.has(known).then(|| GetOffsetResponse {
-            offsets: (0..60).map(|it| (it, self.offset)).collect(),
+            offsets: (0..60).map(|partition| (partition, self.offset)).collect(),
             timestamps: BTreeMap::new(),
         })
     }

@@ -26,7 +26,7 @@ fn a_default_cluster_of_one_says_what_it_needs_to_grow() {
     let _nodes = [site.start(1), site.start(2)];
     until(&site, "health", |output| output.status.success());
     exits(&site, &format!("members update 1 --address {address}"), 0);
-    until(&site, "members add 2 --wait", |it| it.status.success());
+    until(&site, "members add 2 --wait", |output| output.status.success());
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
     let members = stdout(&exits(&site, "members list", 0));
     assert_eq!(members.matches(" voter ").count(), 3, "{members}");
     assert!(members.contains(&advertised), "{members}");
-    let moved = until(&site, "transfer-leadership 3 -o json", |it| it.status.success());
+    let moved = until(&site, "transfer-leadership 3 -o json", |output| output.status.success());
     assert_eq!(json(&moved)["leader_id"], 3);
 
     let warnings = || site.log(1).matches("still has `single`").count();

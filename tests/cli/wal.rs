@@ -88,7 +88,7 @@ fn a_dump_shows_all_entries_without_secrets() {
         assert!(shown.contains(wanted), "{wanted}: {shown}");
     }
     assert!(!shown.contains('\u{1b}'), "a terminal obeys: {shown:?}");
-    let hex = |bytes: &[u8]| bytes.iter().map(|it| format!("{it:02x}")).collect::<String>();
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let json = stdout(&wal("dump", dir.path(), &["--json", "--payloads", "hex"]));
     let meta = &before["META"];
     for text in [&shown, &json] {
@@ -97,10 +97,10 @@ fn a_dump_shows_all_entries_without_secrets() {
         assert!(!text.contains(&hex(&meta[208..240])), "the node's key");
     }
     let records: Vec<serde_json::Value> = json.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let entries = records.iter().filter(|it| it["record"] == "entry");
-    let indexes: Vec<u64> = entries.clone().filter_map(|it| it["index"].as_u64()).collect();
+    let entries = records.iter().filter(|record| record["record"] == "entry");
+    let indexes: Vec<u64> = entries.clone().filter_map(|entry| entry["index"].as_u64()).collect();
     assert_eq!(indexes, (1..=10).collect::<Vec<_>>());
-    assert!(entries.clone().all(|it| it["payload"].as_str().is_some()));
+    assert!(entries.clone().all(|entry| entry["payload"].as_str().is_some()));
 
     let part = stdout(&wal("dump", dir.path(), &["--from", "4", "--to", "5", "--json"]));
     let part = part.lines().filter(|line| line.contains("\"entry\"")).count();

@@ -151,8 +151,8 @@ pub(crate) async fn agree(nodes: &[RaftNode]) {
             digests.push(node.digest().await);
         }
         let (index, digest) = digests[0];
-        if digests.iter().all(|it| it.0 == index) {
-            assert!(digests.iter().all(|it| it.1 == digest), "{digests:?}");
+        if digests.iter().all(|other| other.0 == index) {
+            assert!(digests.iter().all(|other| other.1 == digest), "{digests:?}");
             return;
         }
         assert!(begun.elapsed() < TIMEOUT, "not in time: {digests:?}");

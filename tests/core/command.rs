@@ -116,7 +116,7 @@ impl Interpreter {
             *image = Image::default();
             return Ok(());
         }
-        let first = image.configurations.first().map(|it| Arc::clone(&it.1));
+        let first = image.configurations.first().map(|placed| Arc::clone(&placed.1));
         let mut first = first.ok_or("blank nodes have no start state")?;
         for option in options {
             let (key, value) = option.split_once('=').ok_or_else(|| format!("{option} is no key=value"))?;
@@ -345,7 +345,7 @@ fn run(world: &mut World, time: Micros) -> Done {
 }
 
 fn persist(world: &mut World, node: NodeId, id: Option<u64>) -> Done {
-    let pending: Vec<_> = world.node(node)?.disk.pending.iter().map(|it| it.0).collect();
+    let pending: Vec<_> = world.node(node)?.disk.pending.iter().map(|write| write.0).collect();
     let id = id.or(pending.last().copied()).unwrap_or_default();
     if !pending.contains(&id) {
         let pending = show::writes(pending.into_iter());
@@ -391,7 +391,7 @@ fn status(world: &mut World, node: NodeId) -> Done {
     if core.is_leader() {
         let peers = world.ids().filter_map(|peer| Some((peer, core.peer(peer)?)));
         let peers = peers.filter(|(peer, _)| *peer != node);
-        let matches = peers.map(|(peer, it)| format!("{peer}:{}", it.match_index));
+        let matches = peers.map(|(peer, progress)| format!("{peer}:{}", progress.match_index));
         text += &format!(", match {}", matches.collect::<Vec<_>>().join(" "));
     }
     world.say(&text);

@@ -16,14 +16,14 @@ pub(crate) fn payload(name: &str) -> Result<u64, String> {
         "" => Ok(UNNAMED),
         "noop" => Ok(NOOP),
         _ if name.len() > 8 => Err(format!("{name} is longer than 8 bytes")),
-        _ => Ok(name.bytes().fold(0, |all, it| all << 8 | u64::from(it))),
+        _ => Ok(name.bytes().fold(0, |all, byte| all << 8 | u64::from(byte))),
     }
 }
 
 pub(crate) fn listed(items: &[Item], configurations: &[(LogIndex, Arc<Configuration>)]) -> String {
     let text = |&Item { term, payload, .. }: &Item| {
         let mut all = configurations.iter();
-        match (payload, all.find(|(_, it)| payload_of(it) == payload)) {
+        match (payload, all.find(|(_, configuration)| payload_of(configuration) == payload)) {
             (_, Some((_, configuration))) => format!("{term}:{}", members(configuration)),
             (UNNAMED, _) => term.to_string(),
             (NOOP, _) => format!("{term}:noop"),
@@ -51,9 +51,9 @@ pub(crate) fn members(it: &Configuration) -> String {
 fn learners(configuration: &Configuration) -> String {
     let learner = |member: &MemberInfo| {
         let promotions = &configuration.promotions;
-        let promotion = promotions.iter().find(|it| it.learner == member.replica);
+        let promotion = promotions.iter().find(|promotion| promotion.learner == member.replica);
         let node = member.replica.node;
-        match promotion.map(|it| it.replaces.node) {
+        match promotion.map(|promotion| promotion.replaces.node) {
             None => node.to_string(),
             Some(0) => format!("{node}^"),
             Some(old) => format!("{node}^{old}"),

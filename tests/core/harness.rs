@@ -65,7 +65,7 @@ impl World {
         self.step(node, Input::Settle, None)?;
         let newest = |world: &Self| {
             let state = world.node(node).ok().filter(|state| !state.manual)?;
-            state.disk.pending.back().map(|it| it.0)
+            state.disk.pending.back().map(|write| write.0)
         };
         while let Some(id) = newest(self) {
             self.complete(node, id)?;
@@ -76,7 +76,7 @@ impl World {
     fn commit(&mut self, node: NodeId, to: LogIndex) -> Checked {
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it just spoke");
-        (self.history).commits(core, &state.disk.live, to, |it| quorum_has(core, &self.nodes, it))?;
+        (self.history).commits(core, &state.disk.live, to, |property| quorum_has(core, &self.nodes, property))?;
         let state = &mut self.nodes[node as usize - 1];
         let before = std::mem::replace(&mut state.committed, to);
         let log = &state.disk.live;
@@ -90,7 +90,7 @@ impl World {
             Event::BecameLeader { .. } => {
                 let state = &self.nodes[node as usize - 1];
                 let core = state.core.as_ref().expect("it just spoke");
-                (self.history).elected(core, &state.disk, |it| quorum_has(core, &self.nodes, it))?;
+                (self.history).elected(core, &state.disk, |property| quorum_has(core, &self.nodes, property))?;
             }
             Event::SteppedDown { term, why } => {
                 self.say(&format!("{node} no longer leads term {term}: {why}"));
@@ -153,7 +153,7 @@ impl World {
 
 fn quorum_has(leader: &RaftCore, nodes: &[Node], property: Property<'_>) -> bool {
     let configuration = leader.configuration().expect("a leader has one");
-    configuration.is_quorum(|who| nodes.iter().any(|it| it.id == who && property(&it.disk.durable)))
+    configuration.is_quorum(|who| nodes.iter().any(|node| node.id == who && property(&node.disk.durable)))
 }
 
 impl Harness for World {

@@ -101,7 +101,7 @@ fn check(path: &Path) -> Result<(), String> {
 fn every_script_prints_the_results_in_its_file() {
     let listed = std::fs::read_dir(folder()).expect("the scripts' folder");
     let paths = listed.flatten().map(|entry| entry.path());
-    let is_script = |path: &PathBuf| path.extension().is_some_and(|it| it == "txt");
+    let is_script = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "txt");
     let mut paths: Vec<_> = paths.filter(is_script).collect();
     paths.sort();
     assert!(paths.len() >= 18, "scripts are missing: {paths:?}");

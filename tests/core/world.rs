@@ -158,7 +158,7 @@ impl World {
     pub(crate) fn crash(&mut self, node: NodeId) -> Result<(), String> {
         self.core(node)?;
         let state = self.node_mut(node)?;
-        let lost = show::writes(state.disk.pending.iter().map(|it| it.0));
+        let lost = show::writes(state.disk.pending.iter().map(|write| write.0));
         state.core = None;
         state.disk.crash(0);
         if !lost.is_empty() {

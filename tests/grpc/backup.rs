@@ -134,9 +134,9 @@ async fn backups_are_listed_by_name_and_names_are_unique() {
     assert_eq!(taken.expect_err("taken").code(), Code::AlreadyExists);
 
     let list = client.list_snapshots(ListSnapshotsRequest {}).await.expect("list").into_inner();
-    let names: Vec<_> = list.snapshots.iter().map(|it| it.snapshot_id.as_str()).collect();
+    let names: Vec<_> = list.snapshots.iter().map(|snapshot| snapshot.snapshot_id.as_str()).collect();
     assert_eq!(names, ["a", by_server.snapshot_id.as_str(), "b"]);
-    assert!(list.snapshots.iter().all(|it| it.commit_index > 0 && it.term > 0));
+    assert!(list.snapshots.iter().all(|snapshot| snapshot.commit_index > 0 && snapshot.term > 0));
 
     let delete = |id: &str| DeleteSnapshotRequest { snapshot_id: id.into() };
     client.delete_snapshot(delete("a")).await.expect("deleted");

@@ -333,7 +333,7 @@ enum Refusal {
 }
 
 fn outcome(told: Option<ProposeOutcome>) -> Result<(), Refusal> {
-    match told.and_then(|it| it.outcome).expect("an outcome") {
+    match told.and_then(|told| told.outcome).expect("an outcome") {
         // There is one of that name, from the call before it.
         Outcome::Response(_) | Outcome::Rejected(_) => Ok(()),
         refused => Err(Refusal::Item(Box::new(refused))),

@@ -245,7 +245,7 @@ async fn a_node_that_has_yet_to_join_ends_no_session() {
         assert!(detail::<NotLeader>(&refusal.expect_err("refused")).is_some());
     }
     // The client tries both endpoints in turn while the member's edge is down.
-    let endpoints = [&member, &blank].map(|it| it.edge.address().to_string());
+    let endpoints = [&member, &blank].map(|node| node.edge.address().to_string());
     let client = Client::new(ClientOptions::new(endpoints, None)).expect("a client");
     let session = client.open_session().await.expect("opened");
     member.edge.shutdown().await;

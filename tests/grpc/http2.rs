@@ -110,7 +110,7 @@ async fn hundreds_of_connections_can_wait_to_be_accepted() {
     let cluster = cluster(1).await;
     let edge = edge(cluster.node(1), None).await;
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
-    let allowed = allowed.map_or(100, |it| it.trim().parse().expect("a number"));
+    let allowed = allowed.map_or(100, |text| text.trim().parse().expect("a number"));
     // This blocks the only thread of the edge. A closed connection stays in the queue.
     for _ in 0..300.min(allowed) {
         let address = edge.local_addr().expect("TCP");

@@ -36,7 +36,7 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
         let mut health = health.expect("a watch").into_inner();
         let mut status = async || {
             let next = timeout(TIMEOUT, health.message()).await.expect("in time");
-            next.ok().flatten().map(|it| it.status())
+            next.ok().flatten().map(|response| response.status())
         };
         while status().await.expect("a status") != ServingStatus::Serving {}
         let mut upload = None;

@@ -304,14 +304,14 @@ async fn a_call_that_is_already_cancelled_is_not_started() {
 /// A compressed request goes to tonic, and a plain one takes the fast path.
 #[tokio::test]
 async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
-    let one = One::start_with(|it| it.limits.max_message_bytes = 1000).await;
+    let one = One::start_with(|options| options.limits.max_message_bytes = 1000).await;
     let propose = async |role, is_compressed, command: RouterCommand| {
         let mut router = one.router(role).await;
         if is_compressed {
             router = router.send_compressed(CompressionEncoding::Gzip);
         }
         let request = ProposeRequest { command: Some(command.into()), ..ProposeRequest::default() };
-        router.propose(request).await.err().map_or(Code::Ok, |it| it.code())
+        router.propose(request).await.err().map_or(Code::Ok, |status| status.code())
     };
     let large =
         RouterCommand::CreatePipeline { pipeline_id: "large".to_owned(), name: String::new(), config: noise(1, 2000) };

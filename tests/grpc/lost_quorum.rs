@@ -64,7 +64,7 @@ async fn batch(channel: &Channel, timeout: Duration, commands: &[RouterCommand])
     let mut router = RouterClient::new(channel.clone());
     let answer = router.propose_batch(within(timeout, message)).await;
     let outcomes = answer.expect("an outcome each").into_inner().outcomes;
-    let outcomes = outcomes.into_iter().filter_map(|it| it.outcome);
+    let outcomes = outcomes.into_iter().filter_map(|told| told.outcome);
     outcomes.collect()
 }
 
@@ -84,7 +84,7 @@ async fn item(channel: &Channel, timeout: Duration, command: RouterCommand) -> O
     assert_eq!(outcomes.len(), 1);
     let told = outcomes.remove(0);
     assert_eq!(told.id, 7);
-    told.outcome.and_then(|it| it.outcome).expect("an outcome")
+    told.outcome.and_then(|told| told.outcome).expect("an outcome")
 }
 
 async fn change_members(channel: &Channel, timeout: Duration) -> Result<(), Status> {
@@ -265,7 +265,7 @@ struct Delay {
 fn retry_after(status: &Status) -> Duration {
     let whole = RpcStatus::decode(status.details()).expect("details");
     let mut of_kind = whole.details.iter();
-    let retry = of_kind.find(|it| it.type_url == "type.googleapis.com/google.rpc.RetryInfo");
+    let retry = of_kind.find(|detail| detail.type_url == "type.googleapis.com/google.rpc.RetryInfo");
     let retry = RetryInfo::decode(&*retry.expect("RetryInfo").value).expect("RetryInfo");
     let delay = retry.delay.expect("a delay");
     Duration::from_secs(delay.seconds as u64) + Duration::from_nanos(delay.nanos as u64)

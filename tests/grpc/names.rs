@@ -46,7 +46,7 @@ async fn every_way_to_propose_refuses_them_and_old_records_can_be_removed() {
     let mut router = one.router(ClientRole::Writer).await;
     let frequent = RouterCommand::CommitSourceOffset { source_id: "a ".into(), partition: 0, offset: 1, rewind: false };
     let odd = [sidecar("a "), frequent];
-    for (command, exists) in odd.into_iter().flat_map(|it| [(it.clone(), false), (it, true)]) {
+    for (command, exists) in odd.into_iter().flat_map(|command| [(command.clone(), false), (command, true)]) {
         if exists {
             one.node.propose(command.clone()).await.expect("applied");
         }

@@ -61,10 +61,10 @@ async fn reflection_answers_under_its_earlier_name() {
     let mut client = ServerReflectionClient::new(one.channel(ClientRole::Reader).await);
     let answers = client.server_reflection_info(tokio_stream::once(request));
     let answer = answers.await.expect("served").into_inner().message().await;
-    let answer = answer.expect("an answer").and_then(|it| it.message_response);
+    let answer = answer.expect("an answer").and_then(|response| response.message_response);
     let Some(MessageResponse::ListServicesResponse(list)) = answer else {
         panic!("{answer:?}");
     };
-    assert!(list.service.iter().any(|it| it.name == "conveyor.raft.v1.Router"));
+    assert!(list.service.iter().any(|service| service.name == "conveyor.raft.v1.Router"));
     one.stop().await;
 }

@@ -73,7 +73,7 @@ const NEEDED: [(Option<Role>, &str, &[&str]); 8] = [
 
 fn needed() -> BTreeMap<String, Option<Role>> {
     let rows = NEEDED.iter().flat_map(|(role, service, methods)| {
-        let paths = methods.iter().map(move |it| format!("/{service}/{it}"));
+        let paths = methods.iter().map(move |method| format!("/{service}/{method}"));
         paths.map(|path| (path, *role))
     });
     rows.collect()
@@ -88,7 +88,7 @@ fn needed_by_conveyor() -> Vec<(String, Option<Role>)> {
             "BackupService" => Role::Operator,
             _ => Role::Writer,
         };
-        let method = service.methods().filter(|it| !it.is_server_streaming()).last();
+        let method = service.methods().filter(|method| !method.is_server_streaming()).last();
         let path = dynamic::path(&method.expect("a method"));
         rows.push((path.replace("conveyor_etl.", "conveyor."), Some(role)));
         rows.push((path, Some(role)));
@@ -197,7 +197,7 @@ async fn in_a_stream(router: &mut RouterClient<Channel>, rewind: RouterCommand) 
     let mut answers = answers.expect("a stream").into_inner();
     let answer = answers.message().await.expect("goes on").expect("an answer");
     let [outcome] = <[_; 1]>::try_from(answer.outcomes).expect("one");
-    outcome.outcome.and_then(|it| it.outcome).expect("an outcome")
+    outcome.outcome.and_then(|told| told.outcome).expect("an outcome")
 }
 
 fn of_no_operator(outcome: &Outcome) -> bool {

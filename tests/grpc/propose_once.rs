@@ -109,7 +109,7 @@ impl Load {
     async fn finish(&self, workers: JoinSet<(u64, u64)>, cluster: &TestCluster<Machine>) {
         self.is_over.store(true, Ordering::Relaxed);
         let counts = BTreeMap::from_iter(workers.join_all().await);
-        assert_eq!(cluster.assert_converged_by(|it| it.0.clone()).await, counts);
+        assert_eq!(cluster.assert_converged_by(|state| state.0.clone()).await, counts);
     }
 }
 

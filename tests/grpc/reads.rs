@@ -106,7 +106,7 @@ async fn single_records_have_their_index_and_lease_or_are_not_found() {
     let lease = for_ever.service.and_then(|service| service.lease);
     assert_eq!(lease.expect("lease").expires_at_ms, None);
     let pipeline = client.get_pipeline("p-2", LATEST).await.expect("read").pipeline;
-    assert!(pipeline.is_some_and(|it| it.enabled && it.version == 1 && it.config == b"two"));
+    assert!(pipeline.is_some_and(|record| record.enabled && record.version == 1 && record.config == b"two"));
     let group = client.get_group("g", LATEST).await.expect("read").group.expect("it is there");
     assert_eq!((group.generation, group.assigned_generation, group.members.len()), (2, 2, 1));
     let owner = client.partition_owner("g", 7, LATEST).await.expect("read");
@@ -114,7 +114,7 @@ async fn single_records_have_their_index_and_lease_or_are_not_found() {
     let unassigned = client.partition_owner("g", 1, LATEST).await.expect("read");
     assert_eq!((unassigned.service_id, unassigned.assigned_generation), (None, 2));
     let checkpoint = client.get_service_checkpoint("mask-0", LATEST).await.expect("read");
-    assert!(checkpoint.checkpoint.is_some_and(|it| it.data == b"here"));
+    assert!(checkpoint.checkpoint.is_some_and(|record| record.data == b"here"));
 
     // What is not there is an answer, too: of an index.
     let there = |at: Option<ReadAt>| at.is_some_and(|at| at.index >= index);
@@ -153,27 +153,27 @@ async fn lists_are_filtered_and_sorted() {
         // One at a time: each page goes on where the one before it ended.
         let pages = client.list_services(filter.clone(), LATEST).with_size(1);
         let found = pages.all().await.expect("read").services;
-        assert_eq!(ids(found.iter().map(|it| &it.service_id)), expected, "{filter:?}");
+        assert_eq!(ids(found.iter().map(|service| &service.service_id)), expected, "{filter:?}");
     }
     let enabled = PipelineFilter { enabled_only: true, ..PipelineFilter::default() };
     let found = client.list_pipelines(enabled, LATEST).all().await.expect("read").pipelines;
-    assert_eq!(ids(found.iter().map(|it| &it.pipeline_id)), ["p-2"]);
+    assert_eq!(ids(found.iter().map(|pipeline| &pipeline.pipeline_id)), ["p-2"]);
     let found = client.list_pipelines(PipelineFilter::default(), LATEST).with_size(1);
     let found = found.all().await.expect("read").pipelines;
-    assert_eq!(ids(found.iter().map(|it| &it.pipeline_id)), ["p-1", "p-2"]);
+    assert_eq!(ids(found.iter().map(|pipeline| &pipeline.pipeline_id)), ["p-1", "p-2"]);
     let ware = SidecarFilter { namespace: some("ware"), ..SidecarFilter::default() };
     let found = client.list_sidecars(ware, LATEST).all().await.expect("read").sidecars;
-    assert_eq!(ids(found.iter().map(|it| &it.sidecar_id)), ["ware/b"]);
+    assert_eq!(ids(found.iter().map(|sidecar| &sidecar.sidecar_id)), ["ware/b"]);
     let found = client.list_groups(LATEST).all().await.expect("read").groups;
-    assert_eq!(ids(found.iter().map(|it| &it.group_id)), ["g"]);
+    assert_eq!(ids(found.iter().map(|group| &group.group_id)), ["g"]);
 
     let runs = client.get_assignments("shop/a", LATEST).with_size(1).all().await.expect("read");
-    assert_eq!(ids(runs.assignments.iter().map(|it| &it.pipeline_id)), ["p-1", "p-2"]);
+    assert_eq!(ids(runs.assignments.iter().map(|assignment| &assignment.pipeline_id)), ["p-1", "p-2"]);
     assert_eq!(runs.assignments_revision, runs.assignments[1].revision);
     let found = client.locate_service("orders", LATEST).with_size(1).all().await.expect("read");
-    let endpoints = ids(found.locations.iter().map(|it| &it.endpoint));
+    let endpoints = ids(found.locations.iter().map(|location| &location.endpoint));
     assert_eq!(endpoints, ["a:1", "b:1", "o:1"], "sidecars, then services");
-    assert!(found.locations.iter().all(|it| it.lease.is_some_and(|it| it.expires_at_ms > Some(0))));
+    assert!(found.locations.iter().all(|location| location.lease.is_some_and(|lease| lease.expires_at_ms > Some(0))));
     one.stop().await;
 }
 
@@ -185,8 +185,8 @@ async fn offsets_watermarks_and_checkpoints_are_selected_by_key() {
     // Not those of "order"; and the last of all partitions ends the list.
     let pages = client.get_source_offsets("orders", None, LATEST).with_size(1);
     let offsets = pages.all().await.expect("read").offsets;
-    let of = |it: &[conveyor_raft::proto::OffsetRecord]| -> Vec<_> {
-        it.iter().map(|it| (it.source_id.clone(), it.partition, it.offset)).collect()
+    let of = |records: &[conveyor_raft::proto::OffsetRecord]| -> Vec<_> {
+        records.iter().map(|record| (record.source_id.clone(), record.partition, record.offset)).collect()
     };
     let orders = |partition, offset| ("orders".to_owned(), partition, offset);
     assert_eq!(of(&offsets), [orders(0, 10), orders(u32::MAX, 11)]);
@@ -195,14 +195,15 @@ async fn offsets_watermarks_and_checkpoints_are_selected_by_key() {
 
     let pages = client.get_group_offsets("g", None, LATEST).with_size(1);
     let offsets = pages.all().await.expect("read").offsets;
-    let of_group: Vec<_> = offsets.iter().map(|it| (it.source_id.as_str(), it.partition, it.offset)).collect();
+    let of_group: Vec<_> =
+        offsets.iter().map(|record| (record.source_id.as_str(), record.partition, record.offset)).collect();
     assert_eq!(of_group, [("orders", 7, 5), ("other", 0, 6)]);
     let pages = client.get_group_offsets("g", Some("other".into()), LATEST);
     assert_eq!(pages.all().await.expect("read").offsets.len(), 1);
 
     let marks = client.get_watermarks("orders", None, LATEST).with_size(1).all().await;
     let marks = marks.expect("read");
-    let position = |it: &WatermarkRecord| (it.partition, it.position);
+    let position = |mark: &WatermarkRecord| (mark.partition, mark.position);
     assert_eq!(marks.watermarks.iter().map(position).collect::<Vec<_>>(), [(0, 10), (3, 12)]);
     assert_eq!(marks.global.as_ref().map(position), Some((3, 12)), "the slowest by event time");
     let marks = client.get_watermarks("orders", Some(0), LATEST).all().await.expect("read");
@@ -215,13 +216,13 @@ async fn offsets_watermarks_and_checkpoints_are_selected_by_key() {
     // names.
     let pages = client.get_pipeline_checkpoints("p-1", LATEST).with_size(1);
     let found = pages.all().await.expect("read");
-    assert_eq!(ids(found.checkpoints.iter().map(|it| &it.service_id)), ["mask-0"]);
+    assert_eq!(ids(found.checkpoints.iter().map(|checkpoint| &checkpoint.service_id)), ["mask-0"]);
     let late = ("late".to_owned(), 1, 3);
     assert_eq!(of(&found.source_offsets), [late, orders(0, 10), orders(u32::MAX, 11)]);
     assert_eq!(found.watermarks.iter().map(position).collect::<Vec<_>>(), [(0, 10), (3, 12)]);
     // A checkpoint under the stage's own name, without a service.
     let found = client.get_pipeline_checkpoints("p-2", LATEST).all().await.expect("read");
-    assert_eq!(ids(found.checkpoints.iter().map(|it| &it.service_id)), ["stock"]);
+    assert_eq!(ids(found.checkpoints.iter().map(|checkpoint| &checkpoint.service_id)), ["stock"]);
     assert!(found.source_offsets.is_empty() && found.watermarks.is_empty());
     let none = client.get_pipeline_checkpoints("p-3", LATEST).all().await.expect("read");
     assert!(none.checkpoints.is_empty());
@@ -238,7 +239,7 @@ async fn all_pages_of_a_list_reflect_one_index() {
     while let Some(page) = pages.next().await.expect("a page") {
         sizes.push(page.sidecars.len());
         indexes.push(page.at.expect("an index").index);
-        names.extend(page.sidecars.into_iter().map(|it| it.sidecar_id));
+        names.extend(page.sidecars.into_iter().map(|sidecar| sidecar.sidecar_id));
         // One goes that is still to come, and one comes.
         let gone = RouterCommand::DeregisterSidecar { sidecar_id: "s-24".into() };
         one.node.propose(gone).await.expect("applied");
@@ -353,7 +354,7 @@ async fn a_watch_carries_the_records_and_changes_of_the_nodes_own_feed() {
     let (mut keys, mut state) = (Vec::new(), WatchState::default());
     while !state.complete {
         let Some(Told::State(part)) = next().await else { panic!("no state") };
-        keys.extend(part.records.iter().map(|it| (it.key.clone(), it.value.is_some())));
+        keys.extend(part.records.iter().map(|record| (record.key.clone(), record.value.is_some())));
         state = part;
     }
     assert_eq!(keys, [("/services/s".to_owned(), true)]);
@@ -375,10 +376,11 @@ async fn a_watch_carries_the_records_and_changes_of_the_nodes_own_feed() {
         };
         let [entry] = &entries[..] else { panic!("{entries:?}") };
         assert_eq!((entry.index, entry.time_ms), (expected.index, expected.time_us / 1000));
-        let got = entry.changes.iter().map(|it| (format!("{:?} {}", it.cause(), it.key), it.value.clone()));
-        let expected = expected.changes().map(|it| {
-            let value = it.value.map(|bytes| Message::decode(&bytes[..]).expect("a record"));
-            (format!("{:?} {}", it.cause, it.key), value)
+        let got =
+            entry.changes.iter().map(|change| (format!("{:?} {}", change.cause(), change.key), change.value.clone()));
+        let expected = expected.changes().map(|change| {
+            let value = change.value.map(|bytes| Message::decode(&bytes[..]).expect("a record"));
+            (format!("{:?} {}", change.cause, change.key), value)
         });
         assert_eq!(got.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
     }

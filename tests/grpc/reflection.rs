@@ -68,7 +68,7 @@ async fn a_client_can_propose_and_read_by_reflection_alone() {
     let record = record.as_message().expect("a message");
     assert_eq!(text(record, "pipeline_id"), "orders");
     let config = record.get_field_by_name("config").expect("a field");
-    assert_eq!(config.as_bytes().map(|it| &**it), Some(&b"stages: 3"[..]));
+    assert_eq!(config.as_bytes().map(|bytes| &**bytes), Some(&b"stages: 3"[..]));
     let at = answer.get_field_by_name("at").expect("a field");
     assert!(number(at.as_message().expect("a message"), "index") >= index);
 
@@ -95,15 +95,15 @@ async fn reflection_describes_every_service_as_compiled() {
     assert_eq!(compiled.services().count(), listed.len(), "{listed:?}");
     for service in compiled.services() {
         let name = service.full_name();
-        assert!(listed.iter().any(|it| it == name), "{name}: {listed:?}");
+        assert!(listed.iter().any(|listed| listed == name), "{name}: {listed:?}");
         let told = learnt(&channel, &[name]).await;
         let told = told.get_service_by_name(name).expect("its own file");
         let methods = |of: &prost_reflect::ServiceDescriptor| -> Vec<_> {
-            let methods = of.methods().map(|it| {
-                let types = (it.input(), it.output());
-                let streams = (it.is_client_streaming(), it.is_server_streaming());
+            let methods = of.methods().map(|method| {
+                let types = (method.input(), method.output());
+                let streams = (method.is_client_streaming(), method.is_server_streaming());
                 let types = (types.0.full_name().to_owned(), types.1.full_name().to_owned());
-                (it.name().to_owned(), types, streams)
+                (method.name().to_owned(), types, streams)
             });
             methods.collect()
         };

@@ -412,7 +412,7 @@ async fn each_reload_shows_its_cas_and_revocation_lists_in_the_metrics_at_once()
     let one = One::start().await;
     let mut cas = vec![one.certs.ca.client_ca().clone()];
     for label in ["/client-ca", "/client-ca-2", "/client-ca-3"] {
-        let shows = |name| counted.series().iter().any(|it| it.starts_with(name) && it.ends_with(label));
+        let shows = |name| counted.series().iter().any(|series| series.starts_with(name) && series.ends_with(label));
         until(label, || shows("cert_not_after") && shows("crl_age")).await;
         cas.push(certificates().ca.client_ca().clone());
         let crls: Vec<_> = cas.iter().map(|ca| crl(&ca_of(ca), 1)).collect();

@@ -26,7 +26,7 @@ async fn a_watch_outlasts_an_election_and_ends_with_its_resume_point_without_a_l
     let mut next = async || {
         let message = tokio::time::timeout(Duration::from_secs(30), watch.message()).await;
         let message = message.expect("in time");
-        message.map(|message| message.and_then(|it| it.told).expect("an event"))
+        message.map(|message| message.and_then(|response| response.told).expect("an event"))
     };
 
     first.shutdown().await;

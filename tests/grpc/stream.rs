@@ -129,7 +129,7 @@ async fn every_refusal_stops_the_commands_behind_it() {
                 Vec::new()
             }
         };
-        let of_batch: Vec<_> = of_batch.into_iter().filter_map(|it| it.outcome).collect();
+        let of_batch: Vec<_> = of_batch.into_iter().filter_map(|told| told.outcome).collect();
         for told in [outcomes.into_values().collect(), of_batch] {
             assert!(matches!(told[..], [Outcome::Invalid(_), Outcome::NotAppended(_)] | []), "{told:?}");
         }

@@ -94,7 +94,7 @@ async fn watch(channel: &Channel, from: Option<u64>) -> Answers {
 async fn next(answers: &mut Answers) -> Told {
     let message = tokio::time::timeout(TIMEOUT, answers.message()).await;
     let message = message.expect("in time").expect("it goes on");
-    message.and_then(|it| it.told).expect("a word")
+    message.and_then(|response| response.told).expect("a word")
 }
 
 /// Reads the state as it is.

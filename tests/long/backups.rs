@@ -25,7 +25,7 @@ fn notes(site: &Site, args: &[&str]) -> String {
 /// The names of the backups in a directory that start with `prefix`.
 fn names(dir: &Path, prefix: &str) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("a directory").flatten();
-    let all = entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".snapshot")?.to_owned()));
+    let all = entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".snapshot")?.to_owned()));
     all.filter(|name| name.starts_with(prefix)).collect()
 }
 
@@ -71,10 +71,10 @@ async fn a_node_without_a_quorum_makes_only_unconfirmed_backups() {
 
     let others = [2, 3].map(|node| site.start(node));
     until("a confirmed one replaces it", || names(&dir, "unconfirmed-auto-").is_empty().then_some(()));
-    until("nothing is due", || due().filter(|it| *it == 0.0));
-    others.iter().for_each(|it| it.freeze());
-    until("an unchanged state is in doubt", || due().filter(|it| *it > 0.0));
-    others.iter().for_each(|it| it.thaw());
+    until("nothing is due", || due().filter(|due| *due == 0.0));
+    others.iter().for_each(|node| node.freeze());
+    until("an unchanged state is in doubt", || due().filter(|due| *due > 0.0));
+    others.iter().for_each(|node| node.thaw());
 
     notes(&site, &["members", "remove", "1", "--timeout", "30"]);
     assert!(notes(&site, &["backup", "create", "nightly-3"]).starts_with("note: the backup is at"));
@@ -110,7 +110,7 @@ async fn automatic_backups_leave_the_log_its_space() {
             panic!("not applied: {}", site.log(1));
         };
         let end = format!("-index-{}", saved.index);
-        until("a backup", || names(&dir, "auto-").into_iter().find(|it| it.ends_with(&end)));
+        until("a backup", || names(&dir, "auto-").into_iter().find(|name| name.ends_with(&end)));
     }
     let kept = names(&dir, "auto-");
     assert!((5..=14).contains(&kept.len()), "{kept:?}");

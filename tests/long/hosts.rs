@@ -49,7 +49,7 @@ fn the_router_example_passes_the_tests_of_pods_reload_shutdown_and_restore() {
     let mut tests = cargo("test --test serve --test procedures -- --test-threads 2");
     tests.args(modules).env(HOST_VARIABLE, example("router"));
     let ran = succeeded(tests.output());
-    assert!(modules.iter().all(|it| ran.contains(it)), "{ran}");
+    assert!(modules.iter().all(|module| ran.contains(module)), "{ran}");
 }
 
 /// The clusters of one example, which follow each other at the same addresses.
@@ -148,7 +148,7 @@ impl Service {
         self.operate("backup create nightly -e unix:2.sock");
         self.operate("backup fetch nightly --out nightly -e unix:2.sock");
         write("late");
-        assert!(nodes.into_iter().all(|it| it.terminate().success()));
+        assert!(nodes.into_iter().all(|node| node.terminate().success()));
 
         let verified = self.own("backup verify nightly");
         assert!(verified.contains("passed") && !verified.contains("sidecars"));

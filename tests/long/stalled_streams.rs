@@ -60,7 +60,7 @@ async fn every_stream_that_holds_a_state_ends_if_its_client_stops_reading() {
     // Each stream is checked every ten seconds, and only watches have metrics.
     tokio::time::sleep(std::time::Duration::from_secs(12)).await;
     let figure = |name| value(&get(port, "GET /metrics")?.1, &format!("conveyor_raft_{name}{{node=\"1\"}}"));
-    until("the watches end", || figure("watchers").filter(|it| *it == 0.0));
+    until("the watches end", || figure("watchers").filter(|count| *count == 0.0));
     assert_eq!(figure("watches_behind_total"), Some(2.0));
     let ends = [
         last(state.expect("a stream").into_inner()).await.err(),
@@ -69,7 +69,7 @@ async fn every_stream_that_holds_a_state_ends_if_its_client_stops_reading() {
     ];
     assert_eq!(ends, [Some(Code::ResourceExhausted); 3]);
     let end = last(watch.expect("a stream").into_inner()).await;
-    let Some(Told::End(end)) = end.expect("no error").and_then(|it| it.told) else {
+    let Some(Told::End(end)) = end.expect("no error").and_then(|response| response.told) else {
         panic!("the watch has no end");
     };
     assert_eq!((end.reason(), end.resume_from), (WatchEndReason::Behind, None));

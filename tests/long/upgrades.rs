@@ -99,7 +99,9 @@ impl Rollout<'_> {
     fn finish(mut self, too_old: bool) -> String {
         retry::<_, String>(2 * TIMEOUT, || {
             let all = [1, 2, 3].map(|node| self.ask(node, "status"));
-            let agrees = |it: &Value| it["failure"].is_null() && it["digest"] != "" && it["digest"] == all[0]["digest"];
+            let agrees = |status: &Value| {
+                status["failure"].is_null() && status["digest"] != "" && status["digest"] == all[0]["digest"]
+            };
             all.iter().all(agrees).then_some(()).ok_or(format!("{all:?}"))
         });
         let release = &self.ask(1, "members list")["versions"]["1"];

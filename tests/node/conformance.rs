@@ -23,7 +23,7 @@ fn the_examples_and_the_router_conform() {
 
     let register = |id| RouterCommand::register_service(id, "sink", "10.0.1.5:8081");
     let commands = ["a", "b", "a"].map(register);
-    let checked = check_state_machine(RouterStateMachine::new, commands, |it| format!("{:?}", it.services));
+    let checked = check_state_machine(RouterStateMachine::new, commands, |state| format!("{:?}", state.services));
     checked.expect("it conforms");
 
     let open = |dir: &Path| on_redb::Map::open(&dir.join("map.redb"));
@@ -249,6 +249,6 @@ fn each_mistake_of_a_store_is_named() {
             Ok(List { file, mistake, state })
         };
         let checked = check_store(open, [1, 2, 3], |view| view.0.clone());
-        assert_eq!(checked.err().map(|it| it.rule), expected, "{mistake}");
+        assert_eq!(checked.err().map(|breach| breach.rule), expected, "{mistake}");
     }
 }

@@ -138,7 +138,7 @@ fn pairs(node: &Node) -> Vec<[Vec<u8>; 2]> {
     let applied = node.applied();
     let pairs = applied.view.iter().expect("readable");
     let pairs = pairs.map(|pair| pair.expect("readable"));
-    pairs.map(|(key, value)| [key, value].map(|it| it.value().to_vec())).collect()
+    pairs.map(|(key, value)| [key, value].map(|stored| stored.value().to_vec())).collect()
 }
 
 async fn compact(node: &Node) {

@@ -145,7 +145,7 @@ async fn a_panic_on_a_network_thread_fails_the_node() {
     let other = places.start(config(2)).await.expect("starts");
     let bind = |options, sink: EventSink| {
         let brittle = move |events: &mut Vec<NetworkEvent>| {
-            let is_data = |it: &NetworkEvent| matches!(it, NetworkEvent::Up { class: Class::Data, .. });
+            let is_data = |event: &NetworkEvent| matches!(event, NetworkEvent::Up { class: Class::Data, .. });
             assert!(!events.iter().any(is_data), "on purpose");
             sink(events);
         };

@@ -235,7 +235,7 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     let mut others = std::collections::BTreeMap::new();
     while let Some(message) = answers.message().await.expect("it ends well") {
         for told in message.outcomes {
-            let outcome = told.outcome.and_then(|it| it.outcome).expect("an outcome");
+            let outcome = told.outcome.and_then(|told| told.outcome).expect("an outcome");
             let before = match outcome {
                 Item::Response(response) => indexes.insert(told.id, response.index),
                 other => others.insert(told.id, other).map(|_| 0),
@@ -275,7 +275,7 @@ async fn batches_and_the_client_work_through_a_follower() {
     }
     let told = router.propose_batch(batch(true)).await.expect("told");
     let told = told.into_inner().outcomes.into_iter();
-    let told: Vec<_> = told.filter_map(|it| it.outcome).collect();
+    let told: Vec<_> = told.filter_map(|told| told.outcome).collect();
     match told.as_slice() {
         [Item::Response(a), Item::Response(b), Item::Invalid(_), Item::NotAppended(_)] => {
             assert!(a.index < b.index);
@@ -295,7 +295,7 @@ async fn batches_and_the_client_work_through_a_follower() {
     let session = client.open_session().await.expect("opened");
     let commands: Vec<_> = (0..100).map(|nth| pipeline(&format!("s-{nth}"))).collect();
     let results = session.propose_batch(commands).await.expect("tried");
-    let indexes = results.into_iter().map(|it| it.expect("applied").index);
+    let indexes = results.into_iter().map(|result| result.expect("applied").index);
     assert!(indexes.is_sorted_by(|one, next| one < next));
     session.close().await.expect("closed");
     // The same by the command `propose`; without forwarding no leader is reachable.

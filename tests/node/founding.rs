@@ -86,7 +86,7 @@ async fn a_founder_that_learns_of_its_cluster_later_fails_and_keeps_its_data() {
 /// Node 1 of `nodes` refuses the other cluster's member again and again, and the cluster serves on.
 async fn assert_undisturbed(places: &Places, nodes: &[RaftNode]) {
     let member = other_member(places);
-    let refusals = || member.refusals().iter().map(|it| it.1).sum::<u64>();
+    let refusals = || member.refusals().iter().map(|refusal| refusal.1).sum::<u64>();
     until("a second round of refusals", || refusals() > 2).await;
     assert!(takes_commands(&leader(nodes).await).await);
     for node in nodes {

@@ -75,8 +75,8 @@ fn odd_values_survive_commands_responses_and_snapshots() {
         Odd::Json { value: serde_json::json!({ "a": [1, -2, 0.5, null, "b", {}] }) },
     ];
     // As deep as a command may be, which a snapshot must still hold.
-    let deeper = std::iter::successors(Some(Odd::Unit), |it| Some(Odd::Nested(it.clone().into())));
-    let accepted = deeper.take_while(|it| Machine::<Odd>::decode(&encoded(it)).is_ok());
+    let deeper = std::iter::successors(Some(Odd::Unit), |inner| Some(Odd::Nested(inner.clone().into())));
+    let accepted = deeper.take_while(|value| Machine::<Odd>::decode(&encoded(value)).is_ok());
     values.extend(accepted.last());
     check_state_machine(empty, values, |list| list.0.clone()).expect("it conforms");
 }

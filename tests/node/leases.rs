@@ -237,7 +237,7 @@ fn the_conformance_test_names_each_mistake_in_watches_and_timers() {
             check_state_machine(InMemory::<Leases>::default, commands.clone(), read),
             check_store(open, commands, read),
         ] {
-            assert_eq!(checked.as_ref().err().map(|it| it.rule), expected, "{mistake}: {checked:?}");
+            assert_eq!(checked.as_ref().err().map(|breach| breach.rule), expected, "{mistake}: {checked:?}");
         }
     }
 }
@@ -260,7 +260,9 @@ impl<S: StateMachine<View = Leases>> Mirror<S> {
         let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("a deadline"));
         while let Some(event) = self.watch.try_next().expect("it goes on") {
             match event {
-                WatchEvent::State(part) => self.copy.extend(part.records().map(|(key, it)| (key.into(), number(it)))),
+                WatchEvent::State(part) => {
+                    self.copy.extend(part.records().map(|(key, value)| (key.into(), number(value))))
+                }
                 WatchEvent::Changes(entry) => {
                     for change in entry.changes() {
                         self.causes.push(change.cause);
@@ -313,7 +315,7 @@ where
     until("the renewal", || mirror.update().causes.contains(&Cause::Renewal)).await;
     cluster.propose(Command::Mistake("none".into())).await.expect("applied");
     until("the expiry", || mirror.update().causes.contains(&Cause::Expired)).await;
-    let deadlines = cluster.assert_converged_by(|it| it.deadlines.clone()).await;
+    let deadlines = cluster.assert_converged_by(|state| state.deadlines.clone()).await;
     assert!(deadlines.keys().eq(["/long"]));
     until("the copy", || mirror.update().copy == late.applied().view.deadlines).await;
     drop(mirror);
@@ -341,7 +343,7 @@ async fn a_store_that_cannot_be_read_ends_the_watch_or_delays_the_timers() {
         assert_eq!(ended, Some(WatchEnded::Stopped { resume_from: None }), "{mistake}");
     }
     make("due fails").await;
-    until("the advice", || node.status().advice.is_some_and(|it| it.contains("due fails"))).await;
+    until("the advice", || node.status().advice.is_some_and(|advice| advice.contains("due fails"))).await;
     make("none").await;
     until("its end", || has_no_advice(&node)).await;
 }
@@ -354,7 +356,7 @@ async fn a_failed_commit_is_reported_and_reaches_no_watcher() {
         let mut mirror = Mirror::of(&node);
         cluster.propose(Command::Mistake(mistake.into())).await.expect("applied");
         node.propose(grant("/a", 60)).await.expect_err("it fails");
-        until(mistake, || node.status().failure.is_some_and(|it| it.contains(mistake))).await;
+        until(mistake, || node.status().failure.is_some_and(|failure| failure.contains(mistake))).await;
         assert!(mirror.update().copy.is_empty());
     }
 }

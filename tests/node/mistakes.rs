@@ -178,7 +178,7 @@ async fn failed_snapshots_and_timers_show_in_the_status_until_they_work() {
         let (cluster, text) = (after(1, command).await, command.trim_start_matches("later "));
         let node = cluster.node(1);
         let mend = async {
-            until(text, || node.status().advice.is_some_and(|it| it.contains(text))).await;
+            until(text, || node.status().advice.is_some_and(|advice| advice.contains(text))).await;
             assert_works(&cluster).await;
         };
         tokio::join!(node.take_snapshot(TIMEOUT), mend).0.expect("taken");
@@ -215,7 +215,7 @@ async fn a_panic_that_stops_the_state_machine_shows_in_the_status() {
             let _ = node.take_snapshot(TIMEOUT).await;
             std::future::pending().await
         };
-        let reported = until(method, || node.status().failure.is_some_and(|it| it.contains(&text)));
+        let reported = until(method, || node.status().failure.is_some_and(|failure| failure.contains(&text)));
         tokio::select! {
             () = calls => {}
             () = reported => {}
@@ -249,7 +249,7 @@ async fn a_snapshot_that_a_follower_cannot_restore_shows_in_its_status() {
         cluster.restart(late).await;
         until(text, || {
             let status = cluster.node(late).status();
-            status.failure.or(status.advice).is_some_and(|it| it.contains(text))
+            status.failure.or(status.advice).is_some_and(|said| said.contains(text))
         })
         .await;
     }

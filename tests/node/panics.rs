@@ -28,7 +28,7 @@ impl SerdeStateMachine for Numbers {
 /// A seeded node that has acknowledged one more number.
 async fn seeded(places: &Places) -> RaftNode<InMemory<Numbers>> {
     let cluster = places.cluster(1).listen(places.address(1));
-    let numbers = Numbers((0..SEEDED).map(|it| (it, it.to_string())).collect());
+    let numbers = Numbers((0..SEEDED).map(|number| (number, number.to_string())).collect());
     seed(InMemory::new(numbers), &cluster).expect("seeded");
     let node = builder(patient(1)).start(InMemory::default(), cluster);
     let node = leader(&[node.await.expect("starts")]).await;

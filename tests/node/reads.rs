@@ -18,7 +18,8 @@ const DRIFT_PPM: u32 = 1_000;
 type Cluster = TestCluster<RouterStateMachine>;
 
 async fn start(config: fn(NodeId) -> RaftConfig) -> (Cluster, Vec<RaftNode>) {
-    let builder = move |it: RaftConfig| crate::common::clusters::threaded(config(it.node_id)).lease_reads(DRIFT_PPM);
+    let builder =
+        move |given: RaftConfig| crate::common::clusters::threaded(config(given.node_id)).lease_reads(DRIFT_PPM);
     let cluster = Cluster::start_with(3, builder, |_| RouterStateMachine::new()).await;
     let nodes = cluster.nodes().into_iter().map(watched).collect();
     (cluster, nodes)

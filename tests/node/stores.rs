@@ -207,7 +207,7 @@ async fn a_command_that_a_learner_has_applied_is_not_skipped() {
     let (mut cluster, disks) = start::<false>(1).await;
     let (leader, learner) = (cluster.node(1), cluster.add().await);
     let begun = Instant::now();
-    while leader.membership().is_some_and(|(_, it)| it.learners.is_empty()) {
+    while leader.membership().is_some_and(|(_, membership)| membership.learners.is_empty()) {
         let demote = vec![Change::Demote(2)];
         let node = cluster.leader().await;
         let refused = node.change_members(demote, ChangeOptions::default()).await;
@@ -367,7 +367,7 @@ async fn a_shutdown_leaves_an_import_to_the_next_start() {
     stopped.expect("in time");
     disks.with(3, |disk| disk.import_delay = Duration::ZERO);
     cluster.restart(3).await;
-    assert_eq!(cluster.assert_converged_by(|it| it.notes.len()).await, 1);
+    assert_eq!(cluster.assert_converged_by(|state| state.notes.len()).await, 1);
 }
 
 #[tokio::test]
@@ -386,7 +386,7 @@ async fn a_shutdown_leaves_a_backlog_of_commands_to_the_next_start() {
     stopped.expect("in time");
     disks.with(follower, |disk| disk.delay = Duration::ZERO);
     cluster.restart(follower).await;
-    assert_eq!(cluster.assert_converged_by(|it| it.notes.len()).await, 100);
+    assert_eq!(cluster.assert_converged_by(|state| state.notes.len()).await, 100);
 }
 
 /// Starts a node, compacts its log, stops it, and removes its snapshot. Returns whether `wal verify` accepts the rest.

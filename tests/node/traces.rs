@@ -247,14 +247,14 @@ async fn spans_cover_a_command_from_proposal_to_response() {
     let followers: Vec<_> = three.followers().await;
     let mut synced = keep.followed(index);
     synced.sort();
-    let mut expected: Vec<_> = followers.iter().map(|it| it.id().to_string()).collect();
+    let mut expected: Vec<_> = followers.iter().map(|follower| follower.id().to_string()).collect();
     expected.sort();
     assert_eq!(synced, expected);
     let seen = keep.0.lock().expect("kept").acknowledged.clone();
     for follower in expected {
-        assert!(seen.iter().any(|it| it["from"].starts_with(&follower)
-            && it["node"] == leader.id().to_string()
-            && it["index"].parse::<u64>().expect("a number") >= index));
+        assert!(seen.iter().any(|fields| fields["from"].starts_with(&follower)
+            && fields["node"] == leader.id().to_string()
+            && fields["index"].parse::<u64>().expect("a number") >= index));
     }
     three.stop().await;
 }

@@ -162,7 +162,7 @@ fn the_example_runs_and_is_that_of_its_page() {
     example::main().expect("it runs");
     let code = include_str!("../../examples/upgrade/v2.rs");
     let page = include_str!("../../docs/upgrading.md");
-    let blocks: Vec<_> = page.split("```").filter_map(|it| it.strip_prefix("rust\n")).collect();
+    let blocks: Vec<_> = page.split("```").filter_map(|part| part.strip_prefix("rust\n")).collect();
     assert_eq!(blocks.len(), 1);
     for block in blocks {
         assert!(code.contains(block), "{block}");
@@ -205,9 +205,9 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
 
 #[tokio::test]
 async fn the_hold_of_one_follower_lasts_until_all_are_ready_and_it_is_finalised() {
-    let builder = |it: RaftConfig| {
-        let holds = it.node_id == 3;
-        held(it).hold_upgrades(holds)
+    let builder = |config: RaftConfig| {
+        let holds = config.node_id == 3;
+        held(config).hold_upgrades(holds)
     };
     let old = TestCluster::start_with(3, builder, notes::<1, 1>).await;
     let mut new = old.with_version(notes::<1, 2>);
@@ -270,7 +270,7 @@ async fn a_store_is_upgraded_once_across_restarts_imports_and_a_recovery() {
     new.restart(1).await;
     new.add().await;
     let expected = ["version 2", "newest"];
-    assert_eq!(new.assert_converged_by(|it| it.notes.clone()).await, expected);
+    assert_eq!(new.assert_converged_by(|state| state.notes.clone()).await, expected);
 
     let (status, places) = (new.node(1).status(), Places::new(1));
     drop((old, new));

@@ -41,7 +41,7 @@ async fn apply_everywhere(site: &Site) {
 
 /// Runs a command of `backup` with these nodes as its endpoints.
 fn call(site: &Site, nodes: &[u64], args: &str, timeout: &str) -> Output {
-    let endpoints = Vec::from_iter(nodes.iter().map(|it| site.endpoint(*it))).join(",");
+    let endpoints = Vec::from_iter(nodes.iter().map(|node| site.endpoint(*node))).join(",");
     let certs = site.path("certs").display().to_string();
     let mut all = vec!["backup"];
     all.extend(args.split(' '));
@@ -60,13 +60,13 @@ fn acts_on(site: &Site, nodes: &[u64], args: &str) -> String {
 
 /// Runs `create` at node 1 alone, which waits out its timeout for a quorum. A busy machine may need several attempts.
 fn create_alone(site: &Site, args: &str) -> Output {
-    until(args, || Some(call(site, &[1], args, "1")).filter(|it| it.status.code() != Some(3)))
+    until(args, || Some(call(site, &[1], args, "1")).filter(|output| output.status.code() != Some(3)))
 }
 
 fn names(site: &Site, node: u64) -> Vec<String> {
     let entries = fs::read_dir(site.path(&format!("backups-{node}"))).expect("a directory");
-    let names = entries.map(|it| it.expect("an entry").file_name());
-    let mut names = Vec::from_iter(names.map(|it| it.to_string_lossy().replace(".snapshot", "")));
+    let names = entries.map(|entry| entry.expect("an entry").file_name());
+    let mut names = Vec::from_iter(names.map(|name| name.to_string_lossy().replace(".snapshot", "")));
     names.sort();
     names
 }
@@ -89,7 +89,7 @@ async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
     let own = async |name| {
         let mut backup = BackupClient::new(channel.clone());
         let refused = backup.create_snapshot(named(name)).await.expect_err(name);
-        let reason = detail::<BackupFailed>(&refused).map(|it| it.reason);
+        let reason = detail::<BackupFailed>(&refused).map(|failed| failed.reason);
         assert_eq!(reason.as_deref(), Some("Unconfirmed"), "{refused}");
     };
     let conveyors = async {

@@ -67,7 +67,7 @@ fn leave_foreign_backups(dir: &Path) {
 /// The backups of this cluster, oldest first. Those of the other cluster must all be there.
 fn own(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("a directory").flatten();
-    let names = entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".snapshot")?.to_owned()));
+    let names = entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".snapshot")?.to_owned()));
     let mut names = Vec::from_iter(names);
     names.sort();
     assert_eq!(names.split_off(names.len() - FOREIGN.len()), FOREIGN);
@@ -83,7 +83,7 @@ async fn back_up(caller: &mut Caller, dir: &Path, times: usize) -> Vec<String> {
             (newest >= index).then_some(())
         });
     }
-    until("three backups", || Some(own(dir)).filter(|it| it.len() == 3))
+    until("three backups", || Some(own(dir)).filter(|names| names.len() == 3))
 }
 
 /// Fills a disk until only `free` bytes are left, and returns the file that does so.
@@ -96,7 +96,7 @@ fn fill(disk: &Path, free: u64) -> PathBuf {
 }
 
 fn logged(site: &Site, text: &str) -> String {
-    until(text, || site.log(1).lines().find(|it| it.contains(text)).map(str::to_owned))
+    until(text, || site.log(1).lines().find(|line| line.contains(text)).map(str::to_owned))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

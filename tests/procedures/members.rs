@@ -39,7 +39,9 @@ impl Operator<'_> {
 
     /// Repeats a step that an election interrupted, as the manual allows.
     fn settled(&self, args: &[&str]) -> std::process::Output {
-        until(&format!("{args:?}"), || Some(self.program(args)).filter(|it| !matches!(it.status.code(), Some(3 | 5))))
+        until(&format!("{args:?}"), || {
+            Some(self.program(args)).filter(|output| !matches!(output.status.code(), Some(3 | 5)))
+        })
     }
 
     fn runs(&self, args: &[&str]) -> String {
@@ -466,7 +468,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
         let members =
             until("the leader's view", || Some(operator.members()).filter(|view| view["leader_id"] == view["node_id"]));
         let all = members["in_force"]["members"].as_array().expect("members");
-        let two = all.iter().find(|it| it["node_id"] == 2).expect("node 2");
+        let two = all.iter().find(|member| member["node_id"] == 2).expect("node 2");
         // An update that succeeded is in force.
         assert!(!first.status.success() || two["priority"] == round, "{two}");
         assert!(!second.status.success() || two["client_endpoint"] == url, "{two}");
@@ -575,7 +577,7 @@ async fn nodes_at_dead_addresses_found_no_cluster() {
     let _guard = common::waiting_guard();
     let mut site = Site::new(3);
     let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("bound"));
-    let dead = (silent.iter()).map(|it| it.local_addr().expect("an address").port());
+    let dead = (silent.iter()).map(|socket| socket.local_addr().expect("an address").port());
     site.found_at([site.ports[0].0].into_iter().chain(dead).collect());
     let _nodes = [1, 2, 3].map(|node| site.start(node));
     let founder = Operator { site: &site, nodes: vec![1] };

@@ -154,7 +154,7 @@ impl StatefulSet {
 
     async fn can_run(&self) -> bool {
         let output = self.container(0, 3).arg("--help").output().await;
-        common::needs("a mount namespace", output.is_ok_and(|it| it.status.success()))
+        common::needs("a mount namespace", output.is_ok_and(|output| output.status.success()))
     }
 }
 

@@ -147,8 +147,9 @@ async fn one_response_has_the_status_of_every_member() {
     let complete = async || {
         let all = client.status_of_all().await.expect("an answer");
         let answers = all.nodes.iter().flat_map(|node| &node.status);
-        let leading = answers.clone().filter(|it| it.role() == Role::Leader);
-        answers.map(|it| it.node_id).eq([1, 2, 3]) && leading.map(|it| it.node_id).eq([all.membership.leader_id])
+        let leading = answers.clone().filter(|status| status.role() == Role::Leader);
+        answers.map(|status| status.node_id).eq([1, 2, 3])
+            && leading.map(|status| status.node_id).eq([all.membership.leader_id])
     };
     eventually(2 * TIMEOUT, "three members, of which one leads", complete).await;
 

@@ -63,7 +63,7 @@ impl Cluster {
     fn column(&self, args: &str, field: &str) -> Value {
         let list = self.json(args);
         let records = list.as_array().expect("a list").iter();
-        records.map(|it| it[field].clone()).collect()
+        records.map(|record| record[field].clone()).collect()
     }
 
     #[track_caller]
@@ -187,7 +187,7 @@ fn hand_over_to_the_host(cluster: &Cluster) {
     let unplaced = |count: f64| {
         until("the count of unplaced pipelines", || {
             let (_, metrics) = get(cluster.metrics, "GET /metrics")?;
-            value(&metrics, "conveyor_raft_pipelines_unplaced").filter(|it| *it == count)
+            value(&metrics, "conveyor_raft_pipelines_unplaced").filter(|unplaced| *unplaced == count)
         })
     };
     cluster.runs("pipelines disable shop/orders");
@@ -243,7 +243,7 @@ async fn a_replay_sets_every_record_back_and_can_be_undone() {
         } }),
     ];
     let join = json!({ "JoinGroup": { "service_id": "mask-0", "group_id": "maskers", "stage_id": "mask" } });
-    let [register, commits @ ..] = commands.map(|it| it.to_string());
+    let [register, commits @ ..] = commands.map(|command| command.to_string());
     cluster.runs(&format!("propose --forward {register} {join} {}", commits.join(" ")));
     cluster.runs(r#"propose --forward {"LeaveGroup":{"service_id":"mask-0","group_id":"maskers"}}"#);
     cluster.runs("groups reset maskers --source kafka -p 0 --to 8500");

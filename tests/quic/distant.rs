@@ -143,7 +143,8 @@ async fn cubic_keeps_its_share_of_a_bottleneck() {
         let both = async { tokio::join!(first.lag(4000, secs), second.lag(4000, secs)) };
         let ended = timeout(Duration::from_secs(secs), both).await;
         ended.expect_err("each offers more than the link carries");
-        let [ours, cubic] = [ours, cubic].map(|it| it.stats().udp_tx.bytes * 100 / (2 * MIB as u64 * secs));
+        let [ours, cubic] =
+            [ours, cubic].map(|connection| connection.stats().udp_tx.bytes * 100 / (2 * MIB as u64 * secs));
         assert!(
             cubic >= 33 && ours >= 20 && ours + cubic >= 85,
             "{ms} ms, queue of {queue} ms: {ours} % and {cubic} %"

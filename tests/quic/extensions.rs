@@ -67,7 +67,7 @@ fn compression_shrinks_appends_snapshots_and_batches_without_changing_them() {
         }
         let link = |class| {
             let mut links = one.transport.stats().into_iter();
-            links.find(|it| it.class == class).expect("connected")
+            links.find(|link| link.class == class).expect("connected")
         };
         until("five frames", || link(LinkClass::Forward).frames_sent == 5);
         for class in [LinkClass::Data, LinkClass::Bulk, LinkClass::Forward] {

@@ -49,7 +49,7 @@ fn a_forwarded_proposal_returns_its_answer() {
     assert_eq!(second.payload, vec![7; 2 << 20]);
     for (node, budget) in [(&one, "proposals and questions passed on"), (&two, "proposals that peers passed on")] {
         let in_use = node.transport.observer().in_use();
-        assert!(in_use.iter().any(|it| it.0 == budget && it.1 > 2 << 20));
+        assert!(in_use.iter().any(|used| used.0 == budget && used.1 > 2 << 20));
     }
     // In any order.
     second.reply.answer(Ok(applied(9, b"b")));
@@ -66,8 +66,8 @@ fn a_forwarded_proposal_returns_its_answer() {
     for (node, peer, out) in [(&one, 2, [2, 0]), (&two, 1, [0, 2])] {
         until("both ends count frames by kind and by connection", || {
             let shown = node.transport.observer().peer(peer);
-            let kinds = shown.frames.iter().map(|it| (it.sent, it.received));
-            let last = shown.links.last().map(|it| (it.frames_sent, it.frames_received));
+            let kinds = shown.frames.iter().map(|kind| (kind.sent, kind.received));
+            let last = shown.links.last().map(|link| (link.frames_sent, link.frames_received));
             kinds.eq(out.map(|sent| (sent, 2 - sent))) && last == Some((2, 2))
         });
     }
@@ -87,7 +87,7 @@ fn questions_beyond_the_limit_are_read_as_earlier_ones_are_answered() {
             question.reply.answer(Ok(applied(1, b"")));
         }
     }
-    assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b""))));
+    assert!(answers.iter().all(|answer| told(answer) == Ok(applied(1, b""))));
 }
 
 /// This holds before the node becomes a peer, and after it has ceased to be one.
@@ -384,7 +384,7 @@ fn queued_proposals_leave_in_order_and_once() {
         assert_eq!((at.number, at.place), (7, nth.into()));
         held.push_back(forward);
     }
-    held.into_iter().for_each(|it| it.reply.answer(Ok(applied(1, b""))));
+    held.into_iter().for_each(|forward| forward.reply.answer(Ok(applied(1, b""))));
     for answer in &answers {
         assert_eq!(told(answer), Ok(applied(1, b"")));
     }
@@ -404,7 +404,7 @@ fn thousands_of_small_proposals_are_in_flight_at_once() {
     for forward in held {
         forward.reply.answer(Ok(applied(1, b"small")));
     }
-    assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b"small"))));
+    assert!(answers.iter().all(|answer| told(answer) == Ok(applied(1, b"small"))));
 }
 
 /// 64 MiB of responses are ready at once. An earlier release, which sends a term, needs them all.
@@ -424,9 +424,9 @@ fn responses_beyond_the_budget_are_left_out_only_for_a_peer_that_takes_its_own()
         for forward in held {
             forward.reply.answer(Ok(applied(1, &LARGE)));
         }
-        let with = |it: &Forwarded, response| *it == Ok(applied(1, response));
-        let (whole, rest): (Vec<_>, Vec<_>) = answers.iter().map(told).partition(|it| with(it, &LARGE));
-        assert!(whole.len() >= 3 && rest.iter().all(|it| with(it, b"")));
+        let with = |outcome: &Forwarded, response| *outcome == Ok(applied(1, response));
+        let (whole, rest): (Vec<_>, Vec<_>) = answers.iter().map(told).partition(|outcome| with(outcome, &LARGE));
+        assert!(whole.len() >= 3 && rest.iter().all(|outcome| with(outcome, b"")));
         assert_eq!(rest.is_empty(), term != 0);
     }
 }

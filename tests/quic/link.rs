@@ -470,7 +470,7 @@ fn packets_stay_within_the_mtu_of_the_route() {
     // quinn's search ends within 20 bytes of the bound.
     support::until("packets as large as the route allows", || {
         let mut links = one.transport.stats().into_iter();
-        links.any(|it| it.class == LinkClass::Data && (bound - 20..=bound).contains(&it.mtu))
+        links.any(|link| link.class == LinkClass::Data && (bound - 20..=bound).contains(&link.mtu))
     });
 }
 

@@ -96,7 +96,7 @@ async fn commits(lost: u64, bytes: usize, time: Duration) -> f64 {
 
 /// `CONVEYOR_LOSSY_SECS` is how long each run lasts, 1 s without it.
 async fn runs(runs: &[(u64, usize)]) {
-    let secs = std::env::var("CONVEYOR_LOSSY_SECS").map_or(1, |it| it.parse().expect("seconds"));
+    let secs = std::env::var("CONVEYOR_LOSSY_SECS").map_or(1, |text| text.parse().expect("seconds"));
     for &(lost, bytes) in runs {
         let rate = commits(lost, bytes, Duration::from_secs(secs)).await;
         // Each caller waits for a round trip, 40 ms, now and then for a repair, and with large

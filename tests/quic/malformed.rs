@@ -341,7 +341,7 @@ type Fault = (usize, u8, u64);
 /// Frames of extensions, each with its class, the code if the hello has not announced it, and its faults.
 fn extended_frames() -> [(u8, Vec<u8>, u64, &'static [Fault]); 3] {
     let compressed = |number| {
-        let kind = KINDS.iter().find(|it| it.kind == number).expect("listed");
+        let kind = KINDS.iter().find(|row| row.kind == number).expect("listed");
         // A literal, a match of 14 bytes and five literals.
         let block = b"\x14\0\0\0\x0a\0\0\0\x1aa\x01\0\x50aaaaa";
         let mut frame = [&kind.good()[..48], block].concat();

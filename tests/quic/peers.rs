@@ -188,7 +188,7 @@ fn a_second_live_incarnation_is_refused_unless_named() {
         for hello in life {
             assert_eq!(ends.refused(hello), Some(0x1a));
         }
-        let ended = before.iter().map(|it| it.connection.close_reason());
+        let ended = before.iter().map(|link| link.connection.close_reason());
         let ended: Vec<_> = ended.collect();
         assert!(ended.iter().all(Option::is_none), "{ended:?}");
         // Once the configuration names the second, it takes the first one's place.

@@ -46,7 +46,7 @@ fn exchange(one: &mut Node, two: &mut Node) -> [Message; 3] {
         let mut epoch = None;
         until(class.name(), || {
             let mut links = one.transport.stats().into_iter();
-            epoch = links.find(|it| it.class == class).map(|it| it.epoch);
+            epoch = links.find(|link| link.class == class).map(|link| link.epoch);
             epoch.is_some()
         });
         epoch.expect("connected")
@@ -173,7 +173,7 @@ fn only_new_addresses_that_fit_end_a_connection_and_only_the_accepted_control_on
     two.transport.set_peers(&[one.peer()]);
     let links = |node: &Node| -> Vec<_> {
         let links = node.transport.observer().peer(2).links.into_iter();
-        links.map(|it| (it.class, it.dialled, it.epoch)).collect()
+        links.map(|link| (link.class, link.dialled, link.epoch)).collect()
     };
     for (meta_seq, (len, ends)) in (1..).zip([(0, false), (350, true), (400, false), (350, false)]) {
         until("both have dialled", || links(&one).len() == 4);

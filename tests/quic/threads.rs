@@ -19,7 +19,7 @@ fn thread_name() -> String {
 /// The threads of a node whose id no other test uses.
 fn threads_of(node: NodeId) -> usize {
     let tasks = std::fs::read_dir("/proc/self/task").expect("Linux");
-    let names = tasks.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("comm")).ok());
+    let names = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok());
     let suffix = format!("-{node}\n");
     names.filter(|name| name.ends_with(&suffix)).count()
 }

@@ -62,9 +62,9 @@ async fn start(dir: &Path, cluster: ClusterId) -> RaftNode {
 
 /// What does not run out while the test looks.
 fn records(state: &RouterState) -> BTreeSet<String> {
-    let services = state.services.iter().filter(|(_, it)| it.lease.lease_ms > 10_000);
-    let services = services.map(|(id, it)| format!("{id} {} {}", it.endpoint, it.revision));
-    let pipelines = state.pipelines.iter().map(|(id, it)| format!("{id} {}", it.version));
+    let services = state.services.iter().filter(|(_, service)| service.lease.lease_ms > 10_000);
+    let services = services.map(|(id, service)| format!("{id} {} {}", service.endpoint, service.revision));
+    let pipelines = state.pipelines.iter().map(|(id, pipeline)| format!("{id} {}", pipeline.version));
     services.chain(pipelines).collect()
 }
 

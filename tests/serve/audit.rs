@@ -52,8 +52,8 @@ async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
         program(&site, &["members", "update", "1", "--priority", priority]);
     }
 
-    let log = until("the last line", || Some(site.log(1)).filter(|it| it.contains("and priority 2")));
-    let lines: Vec<_> = log.lines().filter(|it| it.contains("audit: ")).collect();
+    let log = until("the last line", || Some(site.log(1)).filter(|log| log.contains("and priority 2")));
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("audit: ")).collect();
     let expected = [
         ("CreatePipeline and EnablePipeline", "\"etl\""),
         ("DeletePipeline", "\"etl\""),
@@ -66,7 +66,7 @@ async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     for (line, (action, object)) in lines.into_iter().zip(expected) {
         let parts = [action, "operator at 127.0.0.1:", object, "done at index"];
-        assert!(parts.iter().all(|it| line.contains(it)), "{line}");
+        assert!(parts.iter().all(|part| line.contains(part)), "{line}");
     }
 }
 
@@ -104,11 +104,12 @@ async fn a_refused_call_leaves_one_line_that_says_so() {
         call(&format!("propose {args}"), ["CommitSourceOffset", "offset: 1", "refused: "]);
     }
 
-    let log =
-        until("the last line", || Some(site.log(1)).filter(|it| it.matches("audit: CommitSourceOffset").count() == 2));
-    let lines = Vec::from_iter(log.lines().filter(|it| it.contains("audit: ")));
+    let log = until("the last line", || {
+        Some(site.log(1)).filter(|log| log.matches("audit: CommitSourceOffset").count() == 2)
+    });
+    let lines = Vec::from_iter(log.lines().filter(|line| line.contains("audit: ")));
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     for (line, parts) in lines.into_iter().zip(expected) {
-        assert!(parts.iter().all(|it| line.contains(it)), "{line}");
+        assert!(parts.iter().all(|part| line.contains(part)), "{line}");
     }
 }

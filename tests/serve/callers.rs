@@ -25,7 +25,7 @@ async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
         let who = service_fn(|request: Request<()>| async move {
             let caller = request.extensions().get::<Caller>().expect("a caller");
             assert_eq!(request.remote_addr(), caller.address());
-            let (name, ip) = (caller.name(), caller.address().map(|it| it.ip()));
+            let (name, ip) = (caller.name(), caller.address().map(|address| address.ip()));
             Ok(Response::new(format!("{name:?} {} {ip:?}", caller.role())))
         });
         let service = service_fn(move |call| async move {

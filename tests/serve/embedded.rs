@@ -137,7 +137,7 @@ async fn call<A: Message + Default + 'static>(
     client.ready().await.expect("ready");
     let (path, codec) = (path.parse().expect("a path"), tonic_prost::ProstCodec::default());
     let answer = client.unary(Request::new(message), path, codec).await;
-    answer.map(|it| it.into_inner()).map_err(|it| it.code())
+    answer.map(|response| response.into_inner()).map_err(|status| status.code())
 }
 
 fn for_writers() -> EdgeBuilder {
@@ -183,7 +183,7 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     let pod = &deployment["spec"]["template"]["spec"];
     let hook = &pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][2];
     let hook = hook.as_str().expect("a command");
-    let seconds = hook.split([' ', '=']).filter_map(|it| it.parse::<u64>().ok());
+    let seconds = hook.split([' ', '=']).filter_map(|word| word.parse::<u64>().ok());
     assert!(pod["terminationGracePeriodSeconds"].as_u64() > Some(seconds.sum()));
 
     let (host, server) = Host::start().await;
@@ -239,7 +239,7 @@ fn a_restarted_host_does_not_run_a_pipeline_that_was_deleted_meanwhile() {
     };
     let output_with = |id: &str| {
         let output = || fs::read_to_string(site.path("running")).ok();
-        until(id, || output().filter(|it| it.contains(id)))
+        until(id, || output().filter(|text| text.contains(id)))
     };
     let (_others, host) = ([1, 2].map(|node| site.start(node)), start_example());
     create("old");

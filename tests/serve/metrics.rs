@@ -70,8 +70,8 @@ async fn every_metric_of_a_process_is_documented() {
     let watch = router.watch(WatchRequest::default()).await.expect("a watch");
     until("ready", || get(port, "GET /ready").filter(|(code, _)| *code == 200));
     assert_eq!(get(port, "GET /live"), Some((200, "live\n".into())));
-    assert_eq!(get(port, "POST /metrics").map(|it| it.0), Some(405));
-    assert_eq!(get(port, "GET /else").map(|it| it.0), Some(404));
+    assert_eq!(get(port, "POST /metrics").map(|answer| answer.0), Some(405));
+    assert_eq!(get(port, "GET /else").map(|answer| answer.0), Some(404));
 
     let figures = until("the figures of now", || {
         let (code, figures) = get(port, "GET /metrics")?;

@@ -217,7 +217,7 @@ async fn a_stopped_node_reads_its_last_state_or_nothing() {
     let kept = server.node().await.expect("it runs");
     let held = kept.state().await;
     server.stop().await.expect("stopped");
-    let read = async || kept.read(ReadConsistency::Local).await.map(|it| it.id.index);
+    let read = async || kept.read(ReadConsistency::Local).await.map(|state| state.id.index);
     let (last, opened) = (Ok(kept.applied_index()), || opens.swap(0, Ordering::SeqCst));
     assert_eq!((read().await, opened()), (last.clone(), 1), "it is shared");
     drop(held);
@@ -309,7 +309,7 @@ async fn health_answers_for_every_service_that_is_served() {
     let unlisted = ["shop.Orders", "conveyor.registry.ServiceRegistry"].map(String::from);
     let mut health = HealthClient::new(channel);
     let mut unknown = Vec::new();
-    let names = listed.service.into_iter().map(|it| it.name).chain(unlisted);
+    let names = listed.service.into_iter().map(|service| service.name).chain(unlisted);
     for service in names.chain(["shop.Nothing".to_owned()]) {
         let request = HealthCheckRequest { service };
         if health.check(request.clone()).await.is_err() {
@@ -339,7 +339,7 @@ async fn a_recorder_of_the_host_with_our_buckets_exports_only_histograms() {
     }
     operate(&site, r#"propose {"Noop":{}}"#).await;
     let text = recorder.render();
-    let summaries = Vec::from_iter(text.lines().filter(|it| it.ends_with(" summary")));
+    let summaries = Vec::from_iter(text.lines().filter(|line| line.ends_with(" summary")));
     assert!(summaries.is_empty(), "{summaries:?}");
     for (name, _) in conveyor_raft::histogram_buckets() {
         assert!(text.contains(&format!("{name}_bucket{{")), "{name}");
@@ -362,7 +362,7 @@ async fn a_started_server_leaves_the_process_to_its_host() {
     setrlimit(Resource::Nofile, limit).expect("lowered");
     let caught_signals = || {
         let status = fs::read_to_string("/proc/self/status").expect("readable");
-        let line = status.lines().find(|it| it.starts_with("SigCgt"));
+        let line = status.lines().find(|line| line.starts_with("SigCgt"));
         line.expect("a mask").to_owned()
     };
     let before = caught_signals();
@@ -419,11 +419,11 @@ async fn log_lines_and_metrics_name_their_cluster() {
         server.stop().await.expect("stopped");
     }
     let log = fs::read_to_string(log).expect("readable");
-    let unnamed = Vec::from_iter(log.lines().filter(|it| it.matches("raft{cluster=").count() != 1));
+    let unnamed = Vec::from_iter(log.lines().filter(|line| line.matches("raft{cluster=").count() != 1));
     assert!(unnamed.is_empty(), "{unnamed:#?}");
     let warnings = log.matches("histogram_buckets").count();
     assert_eq!(warnings, 1, "the recorder has no buckets");
     for (name, _) in sites {
-        assert!(log.lines().any(|it| it.contains(name) && it.contains("became leader")), "{log}");
+        assert!(log.lines().any(|line| line.contains(name) && line.contains("became leader")), "{log}");
     }
 }

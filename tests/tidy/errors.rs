@@ -12,7 +12,7 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
         let code = &source.live;
         for offset in words(code, "Result") {
             let start = code[..offset].rfind(['{', '}', ';']).unwrap_or(0);
-            let is_released = RELEASED.iter().any(|it| code[start..offset].contains(it));
+            let is_released = RELEASED.iter().any(|released| code[start..offset].contains(released));
             if error_type(&code[offset + "Result".len()..]) == Some("String") && !is_released {
                 found.push(format!("{}: a String as an error", source.at(offset)));
             }

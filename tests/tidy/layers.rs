@@ -99,7 +99,7 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
 fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
     let forbidden = match module {
         "core" => NOT_IN_CORE,
-        "server" if !COMMANDS.iter().any(|it| source.path.starts_with(it)) => &["program"],
+        "server" if !COMMANDS.iter().any(|prefix| source.path.starts_with(prefix)) => &["program"],
         _ if source.path.starts_with(OBSERVERS) => return,
         "state_machine" | "router" if source.path != HASHES => NOT_IN_STATE_MACHINE,
         _ => return,

@@ -46,7 +46,7 @@ pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources.iter().filter(|source| source.is_written_rust()) {
         let is_library = source.is_crate_code() && !source.path.starts_with("src/bin/");
-        for (word, why, library_only) in CODE.iter().filter(|it| is_library || !it.2) {
+        for (word, why, library_only) in CODE.iter().filter(|rule| is_library || !rule.2) {
             if (source.path.as_str(), *word) == VERIFIER {
                 continue;
             }

@@ -20,7 +20,7 @@ fn saved(text: &str) -> Vec<Vec<u8>> {
     for end in ["\n", "\r\n", "\r"] {
         for mark in ["", "\u{feff}"] {
             let text = format!("{mark}{}", text.replace('\n', end));
-            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|it| utf16(&text, it));
+            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|to_bytes| utf16(&text, to_bytes));
             for bytes in [text.into_bytes(), little, big] {
                 all.extend([gzip(&bytes), bytes]);
             }
@@ -46,7 +46,9 @@ fn file(bytes: &[u8]) -> tempfile::NamedTempFile {
 }
 
 fn lines(bytes: &[u8]) -> Vec<(u64, bool)> {
-    items(Box::new(Cursor::new(bytes.to_vec())), Shape::Object).map(|it| (it.place.line, it.value.is_ok())).collect()
+    items(Box::new(Cursor::new(bytes.to_vec())), Shape::Object)
+        .map(|item| (item.place.line, item.value.is_ok()))
+        .collect()
 }
 
 #[test]
@@ -140,7 +142,8 @@ fn a_very_long_line_takes_bounded_memory() {
 #[test]
 fn an_argument_counts_as_a_line() {
     let arguments = vec!["{\"Noop\":\n{}}".into(), "[\"Noop\", \"Noop\"]".into()];
-    let places: Vec<_> = Source::of_arguments(arguments, Shape::Object).items.map(|it| it.place.to_string()).collect();
+    let places: Vec<_> =
+        Source::of_arguments(arguments, Shape::Object).items.map(|item| item.place.to_string()).collect();
     assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
 }
 

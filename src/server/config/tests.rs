@@ -248,7 +248,7 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
     assert_eq!(config.node.data_dir, Path::new("/own"), "the key's own wins");
     assert_eq!(config.node.id.resolve("x"), Ok(4));
     assert_eq!(config.edge.listen, "0.0.0.0:7000");
-    let peers: Vec<_> = config.peers.list.iter().map(|it| (it.id, &*it.addr)).collect();
+    let peers: Vec<_> = config.peers.list.iter().map(|peer| (peer.id, &*peer.addr)).collect();
     assert_eq!(peers, [(2, "b:50052"), (3, "[::1]:1")]);
     for (name, wrong) in [("RAFT_PEERS", "2:b:1,3:c"), ("GRPC_PORT", "x")] {
         let error = from(FILE, &[(name, wrong)], vec![]).expect_err("refused");
@@ -442,10 +442,10 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         write!(file, "{FILE}{more}").expect("write");
         let (send, given) = std::sync::mpsc::channel();
-        let section = Section::new(section, move |it: Shop| send.send((it.name, it.tills)).expect("sent"));
+        let section = Section::new(section, move |shop: Shop| send.send((shop.name, shop.tills)).expect("sent"));
         let env = env.iter().map(|(key, value)| (format!("CONVEYOR_RAFT__SHOP__{key}").into(), value.into()));
         let loaded = load(Some(file.path()), env, vec![], &[section]);
-        loaded.map(|_| Vec::from_iter(given.try_iter())).map_err(|it| it.to_string())
+        loaded.map(|_| Vec::from_iter(given.try_iter())).map_err(|failure| failure.to_string())
     };
     assert_eq!(shop("shop", "", &[]), Ok(vec![(String::new(), 0)]));
     let file = "[shop]\nname = 'a'\ntills = 1";
@@ -464,5 +464,5 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         assert!(refused.contains(words), "{refused}");
     }
     let all = Table::try_from(from(FILE, &[], vec![]).expect("valid")).expect("a table");
-    assert!(all.keys().all(|it| section::OURS.contains(&it.as_str())));
+    assert!(all.keys().all(|name| section::OURS.contains(&name.as_str())));
 }

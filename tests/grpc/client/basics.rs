@@ -44,7 +44,7 @@ async fn a_batch_continues_after_a_rejected_command() {
         panic!("{results:?}");
     };
     assert!(a.index < refused.index && refused.index < b.index && b.index < c.index);
-    let new = |it: &conveyor_raft::proto::ProposeResponse| !it.duplicate && !it.unchanged;
+    let new = |response: &conveyor_raft::proto::ProposeResponse| !response.duplicate && !response.unchanged;
     assert!([a, b, c].into_iter().all(new), "{results:?}");
     // The numbers behind the batch are new ones.
     assert!(new(&session.propose(sidecar("d")).await.expect("applied")));

@@ -64,7 +64,7 @@ async fn every_read_states_its_consistency() {
             let state: proto::GetStateRequest = asked(&mut nodes, "GetState").await;
             let one: proto::GetGroupRequest = asked(&mut nodes, "GetGroup").await;
             let list: proto::ListGroupsRequest = asked(&mut nodes, "ListGroups").await;
-            let [one, list] = [one.read, list.read].map(|it| it.expect("options"));
+            let [one, list] = [one.read, list.read].map(|read| read.expect("options"));
             let stated = [
                 (summary.consistency(), summary.at_least_index),
                 (state.consistency(), state.at_least_index),
@@ -109,7 +109,7 @@ async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
             let item = stream.read::<proto::ProposeStreamRequest>().await.items.remove(0);
             assert_eq!((item.session, item.forward), (at(1), forward));
             assert!((4900..=5000).contains(&item.timeout_ms));
-            let used: Vec<_> = client.in_use().iter().map(|it| it.1).collect();
+            let used: Vec<_> = client.in_use().iter().map(|budget| budget.1).collect();
             assert_eq!(used, [1; 3], "a permit, a waiting command and a number");
             settle(&mut stream, item.id, applied());
         });
@@ -276,7 +276,7 @@ async fn the_status_of_all_has_each_member_in_order_and_waits_half_the_deadline(
         });
         assert!((ms(2500)..ms(2700)).contains(&begun.elapsed()));
         let all = all.expect("the members").nodes;
-        let answered: Vec<_> = all.iter().map(|it| (it.node_id, it.status.is_ok())).collect();
+        let answered: Vec<_> = all.iter().map(|node| (node.node_id, node.status.is_ok())).collect();
         assert_eq!(answered, [(1, false), (2, false), (3, true)]);
         assert_eq!(all[1].status, Err("its client endpoint is not known".into()));
     }
@@ -300,13 +300,13 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
     type Change = fn(&mut proto::GetUploadResponse);
     // What the node knows, where the client continues, and its pause when that fails.
     let attempts: [(Change, Option<u64>, u64); 9] = [
-        (|it| it.finished = Some(Default::default()), Some(0), 100),
-        (|it| it.total_size += 1, Some(0), 200),
-        (|it| it.sha256[0] ^= 1, Some(0), 400),
-        (|it| it.received = 1001, Some(0), 800),
-        (|it| it.under_way = true, None, 1600),
-        (|it| (it.finished, it.total_size) = (Some(Default::default()), 1), Some(0), 3200),
-        (|it| it.received = 0, Some(0), 5000),
+        (|known| known.finished = Some(Default::default()), Some(0), 100),
+        (|known| known.total_size += 1, Some(0), 200),
+        (|known| known.sha256[0] ^= 1, Some(0), 400),
+        (|known| known.received = 1001, Some(0), 800),
+        (|known| known.under_way = true, None, 1600),
+        (|known| (known.finished, known.total_size) = (Some(Default::default()), 1), Some(0), 3200),
+        (|known| known.received = 0, Some(0), 5000),
         (|_| (), Some(600), 100),
         (|_| (), Some(600), 200),
     ];

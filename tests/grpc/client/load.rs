@@ -145,7 +145,7 @@ async fn reads_are_balanced_over_the_running_nodes() {
     for sidecars in 1..=3 {
         nodes.push(served(&certs, sidecars).await);
     }
-    let endpoints = nodes.iter().map(|it| format!("https://{}", it.edge.address()));
+    let endpoints = nodes.iter().map(|node| format!("https://{}", node.edge.address()));
     let client = Client::new(options(&certs, endpoints.collect())).expect("a client");
     let each = answers(&client, 30).await;
     assert_eq!(each, BTreeMap::from([(1, 10), (2, 10), (3, 10)]));

@@ -84,7 +84,7 @@ async fn a_watch_that_breaks_after_any_message_misses_and_repeats_nothing() {
             request.from
         });
         assert_eq!(from, sent[count - 1].2, "after {count} messages");
-        let mut expected: Vec<_> = sent.iter().flat_map(|it| it.1).copied().collect();
+        let mut expected: Vec<_> = sent.iter().flat_map(|message| message.1).copied().collect();
         // A state that came in part is void.
         expected.extend(from.is_none().then_some("reset 0"));
         assert_eq!(news, expected, "after {count} messages");

@@ -32,7 +32,7 @@ const VARYING: &str = "address applied_index commit_index created_at last_heartb
 fn mask(message: &mut DynamicMessage) {
     let is_watermark = message.has_field_by_name("position");
     for (field, value) in message.fields_mut() {
-        let varies = !is_watermark && VARYING.split(' ').any(|it| it == field.name());
+        let varies = !is_watermark && VARYING.split(' ').any(|name| name == field.name());
         match value {
             Value::Message(inner) if varies => inner.clear(),
             Value::String(text) if varies || field.name() == "registration_id" && text.parse::<u64>().is_ok() => {
@@ -61,7 +61,7 @@ impl Call {
     async fn begin(channel: &Channel, name: &str, request: &str) -> Self {
         let services = dynamic::conveyor_services();
         let mut methods = services.iter().flat_map(|service| service.methods());
-        let method = methods.find(|it| dynamic::path(it).ends_with(name)).expect(name);
+        let method = methods.find(|method| dynamic::path(method).ends_with(name)).expect(name);
         let first = Bytes::from(parse(method.input(), request).encode_to_vec());
         let (requests, more) = mpsc::channel(1);
         let is_duplex = method.is_client_streaming() && method.is_server_streaming();
@@ -97,7 +97,7 @@ impl Call {
 async fn follow(channel: &Channel, script: &str) {
     let (mut calls, mut differences) = (HashMap::new(), 0);
     let script = script.replace("\n ", " ");
-    for step in script.lines().filter(|it| !it.is_empty() && !it.starts_with('#')) {
+    for step in script.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (said, expected) = step.split_once("->").unzip();
         let said = format!("{} ", said.unwrap_or(step));
         let (name, said) = said.split_once(": ").unwrap_or(("", &said));

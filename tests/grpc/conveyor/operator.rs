@@ -113,7 +113,7 @@ async fn a_disabled_pipeline_finds_the_checkpoints_of_services_that_are_down() {
     let pipeline_id = "shop/flow".to_owned();
     let found = checkpoints.get_pipeline_checkpoints(GetPipelineCheckpointsRequest { pipeline_id });
     let found = found.await.expect("read").into_inner().service_checkpoints;
-    assert_eq!(Vec::from_iter(found.iter().map(|it| &*it.service_id)), ["m1", "shop/mask-0"]);
+    assert_eq!(Vec::from_iter(found.iter().map(|checkpoint| &*checkpoint.service_id)), ["m1", "shop/mask-0"]);
     one.stop().await;
 }
 

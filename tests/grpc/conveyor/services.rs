@@ -77,7 +77,7 @@ pub(crate) async fn heartbeat(sidecars: &mut SidecarCoordinatorClient<Channel>, 
 /// The stages of an assignment that the sidecar runs itself.
 pub(crate) fn local(assignment: &PipelineAssignment) -> Vec<&str> {
     let stages = assignment.stages.iter();
-    let own = stages.filter(|it| matches!(it.target, Some(Target::LocalEndpoint(_))));
+    let own = stages.filter(|stage| matches!(stage.target, Some(Target::LocalEndpoint(_))));
     own.map(|stage| stage.stage_id.as_str()).collect()
 }
 
@@ -241,7 +241,7 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
     let answers = registry.heartbeat(tokio_stream::wrappers::ReceiverStream::new(stream)).await;
     let mut answers = answers.expect("answered").into_inner();
     let answer = answers.message().await.expect("an answer").expect("one");
-    let told: Vec<_> = answer.commands.into_iter().map(|it| it.command).collect();
+    let told: Vec<_> = answer.commands.into_iter().map(|command| command.command).collect();
     let [Some(Partitions::Revoke(lost)), Some(Partitions::Assign(own))] = &told[..] else {
         panic!("{told:?}");
     };

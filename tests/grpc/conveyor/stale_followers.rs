@@ -49,7 +49,7 @@ impl Faults {
             if let Some(fault) = &mut *self.0.lock().expect("no panic")
                 && fault.node == node
             {
-                (fault.hidden).extend(events.extract_if(.., |it| (fault.hides)(it)));
+                (fault.hidden).extend(events.extract_if(.., |event| (fault.hides)(event)));
             }
             sink(events);
         })
@@ -183,7 +183,7 @@ async fn a_revocation_told_by_a_lagging_follower_is_released_by_a_later_heartbea
     // The next entry shows the follower what it lacks.
     leader.propose(RouterCommand::Noop).await.expect("applied");
     let HeartbeatResponse { commands, .. } = answer().await;
-    let told = commands.first().and_then(|it| it.command.as_ref());
+    let told = commands.first().and_then(|first| first.command.as_ref());
     assert!(matches!(told, Some(Command::Revoke(_))), "{commands:?}");
 
     answer().await;

@@ -81,7 +81,7 @@ async fn a_command_of_a_session_is_applied_once_across_leaders() {
     let over = session.propose_to::<Old>(&1).await;
     assert!(matches!(over, Err(ClientError::SessionOver { .. })), "{over:?}");
     session.close().await.expect("closing twice is harmless");
-    assert_eq!(cluster.assert_converged_by(|it| it.0).await, 2);
+    assert_eq!(cluster.assert_converged_by(|state| state.0).await, 2);
     edge.shutdown().await;
 }
 
@@ -127,7 +127,7 @@ async fn calls_need_a_writer_and_valid_numbers() {
             refusals.push(service.close_session(CloseSessionRequest::default()).await.err());
         }
         for refusal in refusals {
-            assert_eq!(refusal.map(|it| it.code()), Some(expected));
+            assert_eq!(refusal.map(|status| status.code()), Some(expected));
         }
         edge.shutdown().await;
     }

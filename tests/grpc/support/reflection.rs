@@ -50,8 +50,8 @@ pub(crate) async fn learnt(channel: &Channel, symbols: &[&str]) -> DescriptorPoo
         let first = MessageRequest::FileContainingSymbol((*symbol).to_owned());
         found.extend(files(channel, first).await);
     }
-    let mut missing: Vec<_> = found.iter().flat_map(|it| it.dependency.clone()).collect();
-    let mut known: BTreeSet<_> = found.iter().map(|it| it.name().to_owned()).collect();
+    let mut missing: Vec<_> = found.iter().flat_map(|file| file.dependency.clone()).collect();
+    let mut known: BTreeSet<_> = found.iter().map(|file| file.name().to_owned()).collect();
     while let Some(name) = missing.pop() {
         if known.insert(name.clone()) {
             for file in files(channel, MessageRequest::FileByFilename(name)).await {
@@ -205,8 +205,8 @@ impl Learnt {
         let names: Vec<_> = services.iter().map(String::as_str).collect();
         let pool = learnt(&channel, &names).await;
         let services = names.iter().map(|name| pool.get_service_by_name(name));
-        let methods = services.flat_map(|it| it.expect("it is listed").methods().collect::<Vec<_>>());
-        let methods: BTreeSet<_> = methods.map(|it| dynamic::path(&it)).collect();
+        let methods = services.flat_map(|service| service.expect("it is listed").methods().collect::<Vec<_>>());
+        let methods: BTreeSet<_> = methods.map(|method| dynamic::path(&method)).collect();
         let rows: BTreeSet<_> = CALLS.iter().map(|(call, _)| format!("/{call}")).collect();
         assert_eq!(rows, methods, "a method without a row, or a row without one");
         Self { channel, pool, seen: BTreeMap::new() }
@@ -246,7 +246,7 @@ impl Learnt {
     fn method(&self, name: &str) -> MethodDescriptor {
         let (service, name) = name.split_once('/').expect("SERVICE/METHOD");
         let service = self.pool.get_service_by_name(service).expect("a service");
-        service.methods().find(|it| it.name() == name).expect(name)
+        service.methods().find(|method| method.name() == name).expect(name)
     }
 
     /// Sets a field, which may be within others; of lists the first item is meant.

@@ -73,7 +73,7 @@ pub(crate) async fn restore_an_older_copy(world: &World) {
         world.count("loss_detected");
     }
     until("the follower's repair ends", || async {
-        let own = status(world, |it| it.node_id == id).await?;
+        let own = status(world, |status| status.node_id == id).await?;
         (!own.repairing).then_some(())
     })
     .await;
@@ -81,7 +81,7 @@ pub(crate) async fn restore_an_older_copy(world: &World) {
 
 fn others(world: &World, node: u64) -> Vec<u64> {
     let members = world.members().into_iter();
-    members.filter(|it| *it != node).collect()
+    members.filter(|member| *member != node).collect()
 }
 
 fn warnings(world: &World, node: u64) -> usize {
@@ -98,7 +98,7 @@ async fn status(world: &World, wanted: impl Fn(&StatusResponse) -> bool) -> Opti
 }
 
 async fn leader(world: &World) -> StatusResponse {
-    let leads = || status(world, |it| it.role() == Role::Leader);
+    let leads = || status(world, |status| status.role() == Role::Leader);
     until("a node leads", leads).await
 }
 

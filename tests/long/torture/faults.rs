@@ -134,7 +134,7 @@ impl World {
             if processes.is_founded() { processes.disk(*node).data().exists() } else { *node <= FOUNDERS }
         };
         let world = Self {
-            net: Wires::at(&Vec::from_iter(processes.ports.iter().map(|it| (it.peers, it.front)))).await,
+            net: Wires::at(&Vec::from_iter(processes.ports.iter().map(|ports| (ports.peers, ports.front)))).await,
             nodes: (1..=NODES).map(|id| AsyncMutex::new(Node::new(id))).collect(),
             members: Mutex::new((1..=NODES).filter(there).collect()),
             leaving: AsyncMutex::new(()),
@@ -157,7 +157,7 @@ impl World {
         let members = all.membership.in_force.expect("founded").members;
         for id in 1..=NODES {
             let mut node = self.node(id).await;
-            if !members.iter().any(|it| it.node_id == id) {
+            if !members.iter().any(|member| member.node_id == id) {
                 node.end();
                 let _ = std::fs::remove_dir_all(self.processes.disk(id).data());
                 continue;
@@ -361,7 +361,7 @@ impl World {
     /// Asks for a change of members until it is done. Whether it is, the members say: the answer to the
     /// call that did it may have been lost.
     async fn change(&self, id: u64, votes: bool, args: &[&str]) {
-        let others: Vec<_> = self.members().into_iter().filter(|it| *it != id).collect();
+        let others: Vec<_> = self.members().into_iter().filter(|member| *member != id).collect();
         let client = self.processes.client(&others, Duration::from_secs(5));
         let begun = Instant::now();
         loop {
@@ -379,10 +379,10 @@ impl World {
     async fn votes(&self, id: u64, client: &Client) -> Option<bool> {
         let all = client.status_of_all().await.ok()?;
         let committed = all.membership.committed?;
-        let Some(member) = committed.members.iter().find(|it| it.node_id == id) else {
+        let Some(member) = committed.members.iter().find(|member| member.node_id == id) else {
             return committed.old_voters.is_empty().then_some(false);
         };
-        let node = all.nodes.iter().find(|it| it.node_id == id)?;
+        let node = all.nodes.iter().find(|node| node.node_id == id)?;
         let its_own = node.status.as_ref().ok()?.incarnation == member.incarnation;
         let votes = its_own && member.standing() == Standing::Voter;
         (votes && committed.old_voters.is_empty()).then_some(true)
@@ -405,7 +405,7 @@ impl World {
         for id in FOUNDERS + 1..=NODES {
             let number = id.to_string();
             let _guard = self.leaving.lock().await;
-            self.members.lock().expect("no panic").retain(|it| *it != id);
+            self.members.lock().expect("no panic").retain(|member| *member != id);
             self.change(id, false, &["members", "remove", &number]).await;
             self.node(id).await.terminate(&self.processes).await;
             std::fs::remove_dir_all(self.processes.disk(id).data()).expect("its directory");

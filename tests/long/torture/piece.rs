@@ -76,7 +76,7 @@ impl Plan {
         // And the SIGHUP of one renewal could meet the half-written files of the next, which is logged as an error.
         for once in [Fault::Replace, Fault::Renew] {
             let mut had = false;
-            strikes.retain(|it| it.fault != once || !std::mem::replace(&mut had, true));
+            strikes.retain(|strike| strike.fault != once || !std::mem::replace(&mut had, true));
         }
         strikes
     }
@@ -266,7 +266,7 @@ async fn agree(world: &World, index: u64) {
 /// Exactly once: the versions that were answered are all that there are, without a gap.
 fn judge_sessions(worked: &Worked, version: impl Fn(&str) -> u64) {
     for (name, versions) in &worked.counted {
-        let gap = versions.iter().zip(2..).find(|(it, nth)| **it != *nth);
+        let gap = versions.iter().zip(2..).find(|(version, nth)| **version != *nth);
         assert_eq!(gap, None, "{name}: a version is missing, or came twice");
         let count = versions.len() as u64;
         assert_eq!(version(name), 1 + count, "{name}: commands applied");
@@ -282,7 +282,7 @@ fn judge_set(set: &BTreeMap<String, Added>, prefix: &str, state: &BTreeMap<Strin
             Added::Unknown => {}
         }
     }
-    let stray = state.keys().find(|it| it.starts_with(prefix) && !set.contains_key(*it));
+    let stray = state.keys().find(|key| key.starts_with(prefix) && !set.contains_key(*key));
     assert_eq!(stray, None, "no client added it");
 }
 
@@ -297,15 +297,15 @@ async fn judge_watching(load: &Load, watching: Vec<Watching>, index: u64, state:
         told.push(watching.end());
     }
     for seen in &told {
-        let mirror = seen.mirror.values().filter_map(|it| match &it.value {
-            Some(Value::Pipeline(it)) => Some((it.pipeline_id.clone(), it.clone())),
+        let mirror = seen.mirror.values().filter_map(|record| match &record.value {
+            Some(Value::Pipeline(record)) => Some((record.pipeline_id.clone(), record.clone())),
             _ => None,
         });
         let mirror: BTreeMap<_, _> = mirror.collect();
         assert!(mirror == *state, "a watcher's picture is not the state");
         seen.agrees_with(&told[0], "/pipelines/");
         for change in seen.entries.values().flatten() {
-            if let Some(Value::Pipeline(record)) = change.value.as_ref().and_then(|it| it.value.as_ref())
+            if let Some(Value::Pipeline(record)) = change.value.as_ref().and_then(|stored| stored.value.as_ref())
                 && record.pipeline_id.starts_with("register-")
             {
                 load.story.heard(record);

@@ -119,7 +119,7 @@ pub(crate) async fn pipelines(site: Arc<Site>, mut draw: Draw, mut numbers: Numb
             assert_eq!(answers.len(), told.commands.len(), "one outcome for each");
         }
         for (ticket, answer) in answers {
-            let nth = told.commands.binary_search_by_key(&ticket, |it| it.0);
+            let nth = told.commands.binary_search_by_key(&ticket, |command| command.0);
             let fate = &mut told.commands[nth.expect("submitted")].1;
             assert_eq!(*fate, Fate::Unknown, "{ticket} is answered twice");
             *fate = Fate::from(&answer);

@@ -121,7 +121,8 @@ impl Seen {
                 if !std::mem::replace(&mut self.reading, true) {
                     self.mirror.clear();
                 }
-                let record = |it: conveyor_raft::proto::WatchedRecord| (it.key, it.value.expect("a record"));
+                let record =
+                    |watched: conveyor_raft::proto::WatchedRecord| (watched.key, watched.value.expect("a record"));
                 self.mirror.extend(records.into_iter().map(record));
                 if complete {
                     assert!(index >= self.index, "the state goes back");
@@ -176,7 +177,7 @@ impl Seen {
         let others = other.entries.iter().filter(|(index, _)| both(**index));
         let others: Vec<_> = others
             .map(|(index, changes)| {
-                let under = changes.iter().filter(|it| it.key.starts_with(prefix));
+                let under = changes.iter().filter(|change| change.key.starts_with(prefix));
                 (*index, under.cloned().collect::<Vec<_>>())
             })
             .filter(|(_, changes)| !changes.is_empty())

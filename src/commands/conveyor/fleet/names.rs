@@ -95,7 +95,7 @@ fn a_name_is_found_in_its_own_namespace_only() {
         let namespace = namespace.map(str::to_owned);
         let names: Vec<_> = names.iter().copied().map(str::to_owned).collect();
         let all = vec!["bank/orders", "default/clicks", "plain", "shop/plain"];
-        NamespaceArgs { namespace }.find("pipeline", &names, all, |it| it).map_err(|failure| failure.to_string())
+        NamespaceArgs { namespace }.find("pipeline", &names, all, |id| id).map_err(|failure| failure.to_string())
     };
     let found = find(None, &["plain", "clicks", "bank/orders", "default/clicks"]);
     assert_eq!(found, Ok(vec!["plain", "default/clicks", "bank/orders"]));

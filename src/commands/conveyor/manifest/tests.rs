@@ -29,9 +29,9 @@ fn only(text: &str) -> PipelineConfig {
 fn a_resource_gets_the_ids_that_the_operator_gives_it() {
     let config = only(ORDERS);
     assert_eq!((&*config.id, config.enabled), ("default/orders", true));
-    let names = config.stages.iter().map(|it| &it.name);
+    let names = config.stages.iter().map(|stage| &stage.name);
     assert!(names.eq(["kafka", "mask", "archive"]));
-    let edges = config.edges.iter().map(|it| [&it.from_stage, &it.to_stage]);
+    let edges = config.edges.iter().map(|edge| [&edge.from_stage, &edge.to_stage]);
     assert!(edges.eq([["orders-source", "orders-transform-0"], ["orders-transform-0", "orders-sink"]]));
 }
 
@@ -81,7 +81,7 @@ items:
 - {<<: *first, metadata: {<<: *names, name: d}, spec: {sink: lake, <<: *a}}
 ";
     let all = read(text).expect("valid").pipelines;
-    let stages = |id: &str| Vec::from_iter(all[id].stages.iter().map(|it| &*it.name));
+    let stages = |id: &str| Vec::from_iter(all[id].stages.iter().map(|stage| &*stage.name));
     assert_eq!(stages("shop/b"), ["read", "mask", "lake"]);
     assert_eq!(stages("shop/c"), ["tail", "mask", "lake"]);
     assert_eq!(stages("shop/d"), ["read", "mask", "write"]);
