@@ -5,14 +5,12 @@ use super::source::{Source, is_word, words};
 /// Characters that a line of Rust may have, as in `rustfmt.toml`.
 const WIDTH: usize = 120;
 
-/// Every parameter of a closure that is called `it`, outside test code.
+/// Every parameter of a closure that is called `it`.
 pub(crate) fn closure_problems(sources: &[Source]) -> Vec<String> {
-    let is_covered =
-        |source: &&Source| ["src/", "examples/", "benches/"].iter().any(|dir| source.path.starts_with(dir));
     let mut found = Vec::new();
-    for source in sources.iter().filter(is_covered).filter(|source| is_checked(source)) {
-        for (offset, _) in source.live.match_indices('|') {
-            if parameters(&source.live, offset).is_some_and(|list| words(list, "it").next().is_some()) {
+    for source in sources.iter().filter(|source| is_checked(source)) {
+        for (offset, _) in source.code.match_indices('|') {
+            if parameters(&source.code, offset).is_some_and(|list| words(list, "it").next().is_some()) {
                 found.push(format!("{}: name the closure's parameter for what it is, not `it`", source.at(offset)));
             }
         }
@@ -84,17 +82,18 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_may_be_called_it_in_tests_and_generated_code() {
+    fn a_parameter_may_be_called_it_only_in_generated_and_recorded_files() {
         let bad = "fn a() { b(|it| it) }";
         for (path, before, expected) in [
             ("examples/a.rs", "", 1),
             ("benches/a/main.rs", "", 1),
             ("src/proto/fields.rs", "", 1),
             ("src/proto/a.rs", GENERATED, 0),
-            ("src/a.rs", "#[cfg(any(test, feature = \"sim\"))]\n", 1),
-            ("src/a.rs", "#[cfg(test)]\n", 0),
-            ("src/a.rs", "#[cfg(all(test, feature = \"grpc\"))]\n", 0),
-            ("tests/a.rs", "", 0),
+            ("src/a.rs", "#[cfg(test)]\n", 1),
+            ("tests/a.rs", "", 1),
+            ("fuzz/a.rs", "", 1),
+            ("tests/released/api.rs", "", 1),
+            ("tests/released/promised/api.rs", "", 0),
         ] {
             let source = Source::new(path, &format!("{before}{bad}"));
             assert_eq!(closure_problems(&[source]).len(), expected, "{path}: {before}");
