@@ -249,6 +249,6 @@ fn each_mistake_of_a_store_is_named() {
             Ok(List { file, mistake, state })
         };
         let checked = check_store(open, [1, 2, 3], |view| view.0.clone());
-        assert_eq!(checked.err().map(|breach| breach.rule), expected, "{mistake}");
+        assert_eq!(checked.err().map(|violation| violation.rule), expected, "{mistake}");
     }
 }

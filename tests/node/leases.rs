@@ -237,7 +237,7 @@ fn the_conformance_test_names_each_mistake_in_watches_and_timers() {
             check_state_machine(InMemory::<Leases>::default, commands.clone(), read),
             check_store(open, commands, read),
         ] {
-            assert_eq!(checked.as_ref().err().map(|breach| breach.rule), expected, "{mistake}: {checked:?}");
+            assert_eq!(checked.as_ref().err().map(|violation| violation.rule), expected, "{mistake}: {checked:?}");
         }
     }
 }
