@@ -62,7 +62,7 @@ impl Keyed for InMemory<Tree> {
     }
 }
 
-/// It is stored as a list of pairs, since the crate builds `imbl` without serde.
+/// The map is stored as a list of pairs, since the crate builds `imbl` without serde.
 #[derive(Clone)]
 struct Persistent(OrdMap<String, String>);
 

@@ -1,6 +1,6 @@
 //! Three server processes on this machine, with their data on the disk of the target directory.
 //!
-//! It is no part of `common/mod.rs`, which packages without rustls include too.
+//! This file is no part of `common/mod.rs`, which packages without rustls include too.
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
 #[path = "ports.rs"]

@@ -3,7 +3,7 @@
 //! * `failover/kill` kills the leader with SIGKILL, and measures the time until the first new commit.
 //! * `failover/transfer` transfers leadership under load, and measures the longest time between two commits.
 //!
-//! They run only when they are named, as in `cargo bench --bench failover -- failover`.
+//! These benchmarks run only when they are named, as in `cargo bench --bench failover -- failover`.
 //!
 //! Each prints its quantiles after criterion's figures. `CONVEYOR_FAILOVER_KILLS` and `CONVEYOR_FAILOVER_TRANSFERS` set
 //! the repetitions (at least 10), and `CONVEYOR_BENCH_DISK` chooses the folder.

@@ -28,7 +28,7 @@ pub(crate) struct Outcome {
 pub(crate) struct Summary {
     /// The successful answers a second that arrived within the span.
     pub(crate) answered: f64,
-    /// Those of them that were in time.
+    /// The successful answers a second that arrived within the span and were in time.
     pub(crate) in_time: f64,
     /// Of the calls that were due within the span: the sorted latencies of the successful ones, and the number of the
     /// others by their status.

@@ -40,7 +40,8 @@ const CLOSED_LOOP_DEPTHS: [usize; 2] = [2048, 8192];
 const CLOSED_LOOP_SECONDS: f64 = 6.0;
 /// The fleet does not grow with the rate, so that every side has the same leases.
 const SIDECARS: u32 = 900;
-/// Those of etcd and of Conveyor's operator. The defaults are too short for a node that is stopped most of the time.
+/// The timeouts of etcd and of Conveyor's operator. The defaults are too short for a node that is stopped most of
+/// the time.
 const TIMEOUTS: [(&str, &str); 3] = [
     ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "100"),
     ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "1000"),

@@ -174,7 +174,7 @@ fn run_service(service: &Service, sizes: Sizes, is_test: bool) -> Vec<Figures> {
     let figures = runtime().block_on(async {
         if side.is_etcd {
             let store = etcd::Etcd::connect(&endpoints, identity.as_ref()).await;
-            // It has its state on disk, and writes no copy of it.
+            // etcd has its state on disk, and writes no copy of it.
             let sizes = Sizes { snapshots: 0, ..sizes };
             run_loads(store, &servers, service.loads(), sizes).await
         } else {

@@ -171,7 +171,7 @@ impl Command for json::Line {
 /// A command of a serde state.
 struct SerdeCommand {
     bytes: Vec<u8>,
-    /// It is an array, which may have been meant as a list of commands.
+    /// Whether the command is an array, which may have been meant as a list of commands.
     is_array: bool,
 }
 
@@ -264,7 +264,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> R
     }
     result.map_err(|failure| after_applying(run.applied, cut_short(failure, run.unknown)))?;
     if let Some((session, _)) = run.session.take() {
-        // It would expire anyway.
+        // The session would expire anyway.
         let _ = session.close().await;
     } else if run.invalid.count > 0 && !args.serde {
         note!("note: for a service with a serde state of its own, give --serde");

@@ -99,7 +99,7 @@ pub(super) fn edge_identity(
 /// The settings of `[peers]` for a company's certificates.
 pub(super) struct CompanyPeers {
     pub(super) files: CompanyFiles,
-    /// It is set if, and only if, the CAs are.
+    /// The name is set if, and only if, the CAs are.
     name: Option<PeerName>,
     cluster: Option<String>,
     cluster_id: Option<ClusterId>,

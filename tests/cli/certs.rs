@@ -52,7 +52,7 @@ impl Dir {
         self.run(args).unwrap_or_else(|why| panic!("{args:?}: {why}"))
     }
 
-    /// It ends with an error that has the word, and changes nothing.
+    /// Asserts that the command ends with an error that has the word, and changes nothing.
     fn refused(&self, args: &[&str], word: &str) {
         let before = tree(&self.certs);
         let why = self.run(args).expect_err(word);

@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use super::test_recorder::Figures;
 
-/// Those of the whole process, which should be the [test's own](super::own_process). Call this before you start what
-/// is counted.
+/// The counters of the whole process, which should be the [test's own](super::own_process). Call this before you start
+/// what is counted.
 pub(crate) fn counters() -> &'static Figures {
     static ALL: OnceLock<Figures> = OnceLock::new();
     ALL.get_or_init(|| {

@@ -36,7 +36,7 @@ impl Rest {
     pub(crate) fn by(in_use: impl Fn() -> InUse + Send + Sync + 'static) -> Self {
         Self {
             in_use: Box::new(in_use),
-            // They end by time, and only while the edge's runtime runs.
+            // These questions end by time, and only while the edge's runtime runs.
             held: vec!["questions to all members"],
         }
     }

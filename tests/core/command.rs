@@ -321,7 +321,7 @@ fn campaign(world: &mut World, node: NodeId) -> Done {
     world.tick(node, at)
 }
 
-/// Its election timer runs out, and pre-votes and votes are exchanged, but nothing else.
+/// The node's election timer runs out, and pre-votes and votes are exchanged, but nothing else.
 fn elect(world: &mut World, node: NodeId) -> Done {
     tersely(world, |world| {
         campaign(world, node)?;

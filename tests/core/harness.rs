@@ -40,7 +40,7 @@ impl World {
         self.feed(node, Input::Tick)
     }
 
-    /// These writes and all before them are durable.
+    /// Makes the write `id` and all before it durable.
     pub(crate) fn complete(&mut self, node: NodeId, id: WriteId) -> Checked {
         let state = self.node_mut(node)?;
         let before = state.disk.durable.hard;

@@ -24,7 +24,7 @@ pub(crate) struct Node {
     /// `None` while it is down.
     pub(crate) core: Option<RaftCore>,
     pub(crate) disk: Disk,
-    /// Its writes become durable only when the script says so.
+    /// Whether the node's writes become durable only when the script says so.
     pub(crate) manual: bool,
     /// How far it has committed in this life.
     pub(crate) committed: LogIndex,

@@ -239,7 +239,7 @@ async fn a_slow_snapshot_ends_the_call_at_its_deadline() {
     assert_eq!(told.certainty(), Certainty::Unknown);
     assert!(told.why.contains("it may still be"), "{status:?}");
     assert!(begun.elapsed() < Duration::from_secs(8), "by its deadline");
-    // It was not given up: it is there a while later, and the next call is told so.
+    // The snapshot was not given up: it is there a while later, and the next call is told so.
     let mut request = Request::new(TriggerSnapshotRequest {});
     request.set_timeout(Duration::from_secs(50));
     let taken = cluster.trigger_snapshot(request).await;
@@ -514,7 +514,7 @@ impl Mixed {
             let agree = all.iter().all(|status| status.leader_id == leader);
             match leader {
                 1 | 2 if agree && all.len() == 3 => return self.nodes[leader as usize - 1].clone(),
-                // It may be too early for that.
+                // It may be too early for a transfer.
                 3 => drop(self.third.transfer_leadership(None).await),
                 _ => {}
             }

@@ -140,7 +140,7 @@ async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome()
     assert!(at.index > 0 && at.term == leader.current_term(), "{at:?}");
     assert!(late.message().contains("the deadline passed"), "{late:?}");
 
-    // Those that wait for longer learn that it leads no more.
+    // The calls that wait for longer learn that the node leads no more.
     let two = [pipeline("b", 1), pipeline("c", 1)];
     let (alone, both, streamed, members) = tokio::join!(
         propose(&channel, LONG, pipeline("a", 1)),
@@ -205,7 +205,7 @@ async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     };
     assert_eq!(told.certainty(), Certainty::NotApplied, "{status:?}");
     assert_eq!(told.why, status.message());
-    // It would go on for an election timeout; the caller is told when its own time is over.
+    // The transfer would go on for an election timeout; the caller is told when its own time is over.
     let (ended, took) = transferring.await.expect("joined");
     let status = ended.expect_err("it is away");
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
@@ -301,7 +301,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
     let two = [pipeline("b", LARGE), pipeline("c", 1)];
     let outcomes = batch(&channel, LONG, &two).await;
     assert!(is_overload(&outcomes[0]), "{outcomes:?}");
-    // It would fit, and is not to overtake; or it came together with the other, and was refused with it.
+    // The second command would fit, and is not to overtake; or it came with the first, and was refused with it.
     let behind = &outcomes[1];
     assert!(matches!(behind, Outcome::NotAppended(_)) || is_overload(behind), "{outcomes:?}");
     let outcome = item(&channel, LONG, pipeline("d", LARGE)).await;

@@ -338,7 +338,8 @@ async fn a_dropped_client_closes_the_sessions_of_its_pool_and_no_others() {
     edge.shutdown().await;
 }
 
-/// These nodes name no founding, as those of earlier releases. On a new connection the ID may be another client's.
+/// The scripted nodes name no founding, as those of earlier releases. On a new connection, the session's ID may be
+/// another client's.
 #[tokio::test(start_paused = true)]
 async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtime() {
     let mut nodes = Scripted::start(1);

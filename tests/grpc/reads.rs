@@ -282,7 +282,7 @@ async fn an_expired_page_token_is_refused_and_the_client_lists_again() {
     assert_eq!(status.code(), Code::OutOfRange);
     let detail: Compacted = detail(&status).expect("detail");
     assert!(detail.oldest >= now, "{detail:?}");
-    // It is begun again, and of the present then.
+    // The list is begun again, and then shows the present state.
     let all = first.all().await.expect("all");
     assert_eq!(all.sidecars.len(), 19);
     assert!(all.at.expect("an index").index >= now);

@@ -163,7 +163,7 @@ async fn invalid_membership_changes_are_refused_with_the_reason() {
 /// What becomes of a call of a node that does nothing any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Became {
-    /// It needs no driver.
+    /// The call needs no driver.
     Answered,
     /// Each command has an outcome that says so.
     ByItem,

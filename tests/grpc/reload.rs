@@ -143,7 +143,7 @@ async fn a_revoked_client_is_disconnected_and_others_stay() {
     assert!(is_cut(&mut two.bad).await);
     refused_for_its_certificate(&one, client_of(&one, "bad", REVOKED)).await;
     propose(&mut two.good, sidecar("good")).await.expect("goes on");
-    // It went on over its one connection: no other was begun.
+    // The good client went on over its one connection: no other was begun.
     let again = one.edge.reload(&two.revoking);
     assert_eq!(again.expect("taken up").kept, 1);
 
@@ -160,7 +160,7 @@ async fn a_revoked_client_is_disconnected_and_others_stay() {
         let mut again = router(&one, &client_of(&one, stays.0, stays.1)).await;
         let again = again.as_mut().expect("let in again");
         propose(again, sidecar("again")).await.expect("it carries");
-        // It is the only one, so that the next list has one to close.
+        // This connection is the only one, so that the next list has one to close.
         two.good = again.clone();
     }
     one.stop().await;

@@ -81,7 +81,7 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     applied.expect("in time");
     three.stop().await;
 
-    // It was shut down cleanly: alone, it shows all that it has shown before.
+    // The node was shut down cleanly: alone, it shows all that it has shown before.
     let places = &three.places;
     let start = async |id| {
         let node = RaftNode::new(config(id), RouterStateMachine::new(), cluster(places, id));
@@ -156,7 +156,7 @@ async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_s
     let places = &three.places;
     std::fs::remove_dir_all(places.dir(id)).expect("removed");
 
-    // Its settings still list it as a first member. A clean restart confirms nothing.
+    // The node's settings still list it as a first member. A clean restart confirms nothing.
     let start = async || {
         let node = RaftNode::new(config(id), RouterStateMachine::new(), cluster(places, id));
         let node = watched(node.await.expect("starts"));

@@ -123,7 +123,7 @@ async fn every_refusal_stops_the_commands_behind_it() {
         let batch = router.propose_batch(batch).await;
         let of_batch = match batch {
             Ok(batch) => batch.into_inner().outcomes,
-            // Its session is that of all.
+            // A batch has one session for all its commands, so the whole call is refused for an invalid session.
             Err(status) => {
                 assert_eq!(status.code(), Code::InvalidArgument);
                 Vec::new()

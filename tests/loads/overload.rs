@@ -202,7 +202,7 @@ async fn a_backlog_is_served_after_a_heartbeat_except_for_late_and_cancelled_cal
     let _guard = real_time_guard();
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
-    // These all leave before the client learns of a lower limit.
+    // These calls all leave before the client learns of a lower limit.
     let client = slow.client().await;
     let backlog: Vec<_> = (0..BACKLOG).map(|_| send(&client, "Backlog", "1H")).collect();
     let late = send(&client, "Late", "20m");

@@ -22,7 +22,7 @@ use crate::support::client::{Caller, library};
 use crate::support::network::Wires;
 
 const WORKERS: u64 = 16;
-/// Those that never send again what became of unknown outcome.
+/// The workers that never repeat a command whose outcome is unknown.
 const FORGETFUL: u64 = 4;
 
 fn rounds() -> u64 {

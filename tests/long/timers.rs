@@ -5,7 +5,7 @@ use std::time::Duration;
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine};
 
-/// Its command never ends what was due.
+/// A state machine whose command never ends what was due.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Stuck;
 

@@ -44,7 +44,8 @@ struct Hooked(Map, Hook);
 impl DiskStateMachine for Hooked {
     type Command = Put;
     type Response = bool;
-    /// It does not own the database, so that a test can open the store again while it has a handle of the stopped node.
+    /// The view does not own the database, so that a test can open the store again while it has a handle of the stopped
+    /// node.
     type View = example::Pairs;
 
     fn encode(command: &Put, out: &mut Vec<u8>) -> Result<(), CommandError> {

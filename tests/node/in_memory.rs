@@ -90,7 +90,7 @@ fn floats_keep_every_bit() {
     }
 }
 
-/// These bytes are in users' logs.
+/// Commands in this encoding are in users' logs.
 #[test]
 fn commands_keep_their_encoding_and_other_bytes_are_refused() {
     let bytes = b"\x81\xa4Json\x81\xa5value\x07";
@@ -163,7 +163,7 @@ impl Clone for Table {
     }
 }
 
-/// Its `clone` is cheap, and leaves the copy to `apply`.
+/// A table whose `clone` is cheap, and leaves the copy to `apply`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct SharedTable(Arc<Table>);
 
@@ -190,7 +190,7 @@ async fn finished_reads_soon_cause_no_copies_of_a_map_within_an_arc() {
     assert!(copies < 20, "{copies}");
 }
 
-/// It cannot be decoded if the list is empty.
+/// An item cannot be decoded if its list is empty.
 #[derive(Clone, Serialize, Deserialize)]
 struct Item {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -214,7 +214,7 @@ async fn an_intact_snapshot_that_was_not_read_back_needs_only_a_corrected_type()
     drop(Rest::of(&lenient.node(1)));
 }
 
-/// It asks its decoder for a borrowed string.
+/// A name that asks its decoder for a borrowed string.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "&str")]
 struct Name(String);

@@ -95,7 +95,7 @@ impl Node {
         assert!(log.contains(why), "{why}: {log}");
         assert!(log.contains(&format!("dir={}", self.dir.display())), "{log}");
         self.goes_on().await;
-        // It was due a while ago, and tries do not put that off.
+        // The backup was due a while ago, and tries do not put that off.
         let due = self.figure(DUE).expect("told");
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         assert!(due > 0.0 && due <= now.expect("a clock").as_secs_f64());
@@ -140,7 +140,7 @@ async fn a_missing_backup_directory_is_reported_and_not_created() {
     let elsewhere = node.site.path("elsewhere");
     fs::rename(&node.dir, &elsewhere).expect("moved");
     node.fails("No such file or directory").await;
-    // It may be the place of a disk that is not mounted.
+    // The directory may be the place of a disk that is not mounted.
     assert!(!node.dir.exists());
     fs::rename(&elsewhere, &node.dir).expect("moved back");
     node.is_well().await;

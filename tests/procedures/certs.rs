@@ -254,7 +254,7 @@ async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
         }
     }
     until_exit(1, "new", &propose, 0);
-    // It trusts the new CA, so the refusal is the node's.
+    // The old client trusts the new CA, so the refusal is the node's.
     copy(&site.path("new"), &site.path("old"), &BUNDLES);
     for node in [1, 2] {
         until_exit(node, "old", &["status"], 4);

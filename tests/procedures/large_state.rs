@@ -32,7 +32,7 @@ async fn long_lists_and_long_searches_are_complete() {
 
     let channel = connect(&site.endpoint(1), Some(&operator(&site))).await;
     let registry = ServiceRegistryClient::new(channel.expect("a channel"));
-    // These are more than the threads for lists.
+    // There are more calls than threads for lists.
     let lists = (0..5).map(|_| {
         let mut registry = registry.clone();
         tokio::spawn(async move { registry.list_services(ListServicesRequest::default()).await })

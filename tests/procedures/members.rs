@@ -239,7 +239,7 @@ async fn joining_nodes_bootstrap_no_cluster() {
     Caller::new(&site).reachable().await;
     let operator = Operator { site: &site, nodes: vec![1] };
     operator.wait_for(2);
-    // They know of each other, and either would found a cluster at once if it were to.
+    // The nodes know of each other, and either would found a cluster at once if it were to.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = operator.members();
     assert_eq!((&view["in_force"], &view["committed"]), (&Value::Null, &Value::Null));
@@ -325,7 +325,7 @@ async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
         assert!(members.any(|member| member["priority"] == 1));
     }
     is_refused_beside_its_predecessor(&operator, lost);
-    // It counts again: with another one gone, the two go on.
+    // The replaced node counts again: with another one gone, the two go on.
     let gone = nodes.iter().position(|running| running.node != lost);
     nodes.swap_remove(gone.expect("runs")).kill();
     history.send_many(&mut caller, 20).await;
@@ -381,7 +381,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
         said.contains("a node that waited is added as a learner").then_some(())
     });
 
-    // It loses its directory: a member in another life is for the operator to take in.
+    // Node 4 loses its directory: a member in another life is for the operator to take in.
     let at = nodes.iter().position(|running| running.node == 4);
     nodes.swap_remove(at.expect("runs")).kill();
     std::fs::remove_dir_all(site.path("data-4")).expect("its directory");

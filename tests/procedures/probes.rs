@@ -123,7 +123,7 @@ async fn the_probes_report_a_hanging_disk_state_machine_or_driver() {
     loads.iter().for_each(|load| load.abort());
     let [slow, stuck, busy] = nodes;
     assert!(slow.terminate().success() && stuck.terminate().success());
-    // It hears that it is to end, though its state machine does not.
+    // The busy node hears that it is to end, though its state machine does not.
     assert!(!busy.terminate().success());
     drop(machine);
 }

@@ -43,7 +43,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     assert!(gone.terminate().success());
     damage(&dir);
 
-    // It does not start, says why and what to do, and touches nothing.
+    // The node does not start, says why and what to do, and touches nothing.
     let said = site.refused(node);
     assert!(said.contains("conveyor-raft wal verify"), "{said}");
     let found = wal("verify", &dir, &[]);
@@ -70,7 +70,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     }
     history.send_many(&mut caller, 20).await;
     history.check_all(&site, &caller, 1..=3).await;
-    // It counts again: with another one gone there is still a majority.
+    // The repaired node counts again: with another one gone there is still a majority.
     nodes.remove(0).kill();
     history.send_many(&mut caller, 20).await;
     assert!(back.terminate().success());

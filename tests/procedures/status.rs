@@ -118,7 +118,7 @@ async fn silent_to(site: &Site, node: u64) -> Vec<u64> {
     silent.map(|node| node.node_id).collect()
 }
 
-/// It is for the whole call, also if most of it was spent on endpoints that are silent.
+/// The deadline is for the whole call, also if most of it was spent on endpoints that are silent.
 async fn status_of_all_keeps_its_deadline(site: &Site, silent: u64) {
     let endpoints = [silent, silent, 1].map(|node| site.endpoint(node));
     let mut options = ClientOptions::new(endpoints, Some(operator(site)));

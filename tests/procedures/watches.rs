@@ -99,7 +99,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     // One is away for so long that the others no longer have what it lacks.
     let leader = caller.leader().await;
     let away = (1..=3).find(|node| *node != leader).expect("another");
-    // It may be the node that was killed before, whose watcher may have had a reset then.
+    // This node may be the one that was killed before, whose watcher may have had a reset then.
     let its_watcher = &pinned[away as usize - 1];
     eventually(TIMEOUT, "its watcher has caught up", async || its_watcher.seen(|seen| seen.index >= load.last)).await;
     let earlier = its_watcher.seen(|seen| seen.resets);

@@ -30,7 +30,7 @@ async fn allocations(nodes: &[RaftNode], at: &RaftNode) -> f64 {
     fewest as f64 / f64::from(COMMANDS)
 }
 
-/// They are the proposal at the follower, and the draft of the response at the leader.
+/// The two allocations are the proposal at the follower, and the draft of the response at the leader.
 #[tokio::test]
 async fn forwarding_a_command_takes_two_more_allocations() {
     if !in_own_process() {

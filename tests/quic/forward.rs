@@ -73,7 +73,7 @@ fn a_forwarded_proposal_returns_its_answer() {
     }
 }
 
-/// They arrive together, since they wait for the connection.
+/// The questions arrive together, since they wait for the connection.
 #[test]
 fn questions_beyond_the_limit_are_read_as_earlier_ones_are_answered() {
     let (mut one, two) = pair();

@@ -476,7 +476,7 @@ fn refuses_replies(kinds: &[&Kind]) -> usize {
             assert_eq!(closed, Ok(Some(code)), "{what}");
             wait_counted(&node, code, 1, &what);
             assert_eq!(arrived(&node), 0, "{what}");
-            // It is to wait longer than this test.
+            // What the node has passed on is to wait longer than this test.
             node.drop_but(&["proposals and questions passed on"]);
             cases += 1;
         }

@@ -103,7 +103,7 @@ fn metrics_of_peers_and_connections_are_recorded() {
     let state = with(&["state{", "class=data"]);
     assert_eq!(seen.gauge(&state), 3.0, "up");
     assert_eq!(seen.gauge(&with(&["state{", "class=bulk"])), 0.0, "not wanted");
-    // These appends get no answer.
+    // The appends that were sent get no answer.
     let end = Instant::now() + Duration::from_secs(10);
     while seen.gauge(&of("oldest_unacked_seconds")) <= 1.0 {
         assert!(Instant::now() < end, "it grows");
@@ -125,7 +125,7 @@ fn metrics_of_peers_and_connections_are_recorded() {
     let appends = of_two.frames.iter().find(|of| of.kind == "append");
     assert_eq!(appends.map(|of| (of.sent, of.received)), Some((5, 0)));
     assert_eq!(one.transport.observer().peer(3), PeerTransport::default());
-    // It takes nothing: what came is not dealt with, and what is queued for it waits for 2 s.
+    // Node 2 takes nothing: what came is not dealt with, and what is queued for it waits for 2 s.
     let run = run_of(LogId::new(1, 1), 1, 1 << 20);
     let (mut seq, end) = (6, Instant::now() + Duration::from_secs(20));
     while seen.sum(&with(&["stalls_total", "class=data"])) == 0 {

@@ -120,7 +120,7 @@ fn a_revoked_peer_is_disconnected() {
     let mut nodes = issued.start(&[1, 2]);
     let two = nodes.pop().expect("two");
     let mut one = nodes.pop().expect("one");
-    // It comes later, so that the events of the others do not mix.
+    // The third node comes later, so that the events of the others do not mix.
     let third = issued.start(&[3]);
     one.both_up(2);
     two.both_up(1);
@@ -177,7 +177,7 @@ fn a_reload_during_a_dial_applies_to_that_connection() {
         incarnation: None,
         address: server.local_addr().expect("address").to_string(),
     }]);
-    // It is not answered, and is no longer than two seconds about it.
+    // The node's handshake is not answered, and lasts no longer than two seconds.
     let mut held = Vec::new();
     for _ in 0..3 {
         let accepting = tokio::time::timeout(Duration::from_millis(1500), server.accept());
@@ -380,7 +380,7 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
     seconds.store(days * 24 * 60 * 60, Ordering::Relaxed);
     let expired = of(&issued.pairs[0], 1).expect_err("expired").to_string();
     assert!(expired.contains("expired"), "{expired}");
-    // Those that stand go on, also when they are verified again.
+    // The established connections go on, also when they are verified again.
     let renewed = of(&longer, 1).expect("good");
     let report = nodes[0].transport.reload(renewed).expect("taken up");
     assert_eq!((report.kept, report.untrusted), (4, 0));
@@ -393,7 +393,7 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
         _ => None,
     });
     assert_eq!(met, None);
-    // That it has expired does not hide that a certificate is revoked.
+    // The expiry of a certificate does not hide that it is revoked.
     let revoking = of(&longer, serial(2)).expect("good");
     let report = nodes[0].transport.reload(revoking).expect("taken up");
     assert_eq!((report.kept, report.revoked), (0, 4));
@@ -436,7 +436,7 @@ fn strict_expiry_closes_connections_of_expired_certificates() {
     nodes[0].both_up(2);
     let (_, reason) = nodes[0].down(2, Class::Data);
     assert_eq!(reason, "closed", "by this node, and not for its silence");
-    // It does not come back, and node 1 and 3, whose certificates are good, stay connected.
+    // Node 2 does not come back, and nodes 1 and 3, whose certificates are good, stay connected.
     let back = nodes[0].wait_for(QUIET, |event| match event {
         NetworkEvent::Up { peer, .. } if peer.node == 2 => Some(()),
         NetworkEvent::Down { node: 3, .. } => panic!("node 3 is good"),

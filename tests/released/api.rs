@@ -516,7 +516,7 @@ impl<'a> Api<'a> {
             generics.1.clear();
         }
         if inner["is_synthetic"] == true {
-            // Those of the compiler leave out what the type itself demands.
+            // The implementations that the compiler makes leave out what the type itself demands.
             let own = kind(self.item(&inner["for"]["resolved_path"]["id"])).1;
             let own = self.generics(&own["generics"])?;
             generics = (own.0, [own.1, generics.1].concat());

@@ -68,7 +68,7 @@ fn records(state: &RouterState) -> BTreeSet<String> {
     services.chain(pipelines).collect()
 }
 
-/// Those of everything that is committed.
+/// The records of everything that is committed.
 async fn applied(node: &RaftNode) -> BTreeSet<String> {
     let now = node.read(ReadConsistency::Linearizable).await;
     records(&now.expect("it leads").view)

@@ -127,7 +127,7 @@ async fn a_follower_names_the_leader_and_the_program_follows() {
     let caller = Caller::new(&site);
     let leader = caller.leader().await;
     let follower = (1..=3).find(|node| *node != leader).expect("another");
-    // It may not have heard of the leader yet, which it then says.
+    // The follower may not have heard of the leader yet, which it then says.
     let give_up = Instant::now() + processes::TIMEOUT;
     let hint = loop {
         let mut router = caller.client(&site.endpoint(follower)).await.expect("reachable");

@@ -124,7 +124,7 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     assert_eq!(code, 3, "{said}");
     let (code, said) = exit(&site, &endpoint, &["leave", "--wait"]);
     assert_eq!(code, 3, "{said}");
-    // It may be a member that has lost its volume, so not even a local read shows its empty state.
+    // The node may be a member that has lost its volume, so not even a local read shows its empty state.
     let (code, said) = exit(&site, &endpoint, &["state"]);
     assert_eq!(code, 3, "{said}");
     let newest = ["state", "--consistency", "linearizable"];

@@ -15,7 +15,7 @@ use crate::backup::{rename_new, sync_names};
 use crate::commands::output::note;
 use crate::server::failure::{Context, Failure};
 
-/// These bytes identify a backup, since they include its head with the length and the checksum.
+/// The first bytes identify a backup, since they include its head with the length and the checksum.
 const BEGINNING: usize = 512;
 const IN_USE: &str = "another `backup fetch` is writing it; wait for that one, or give another --out";
 const CHANGED: &str = "another process has changed or moved it, so this run has saved nothing";
@@ -41,7 +41,7 @@ impl Part {
                 if part.file.read_exact_at(beginning, 0).is_ok() {
                     return Ok(part);
                 }
-                // It is too short to compare, or lies in a mounted bucket, where no file can be continued.
+                // The file is too short to compare, or lies in a mounted bucket, where no file can be continued.
                 fs::remove_file(path)?;
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -511,7 +511,7 @@ async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Insta
             ClientError::Refused(status) => Some(&**status),
             _ => None,
         };
-        // That field of the request is none of the command's arguments, so its name would only confuse.
+        // The request's field `changes` is none of the command's arguments, so its name would only confuse.
         if let Some(invalid) = refusal.and_then(detail::<Invalid>)
             && invalid.field == "changes"
         {

@@ -114,7 +114,7 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
 fn listen_on_ipv6(settings: &mut Settings, clients: &str) -> Result<(), String> {
     let from = "the pod has only IPv6";
     let edge = format!("[::]:{clients}");
-    // That variable means all addresses.
+    // The variable `GRPC_PORT` means all addresses.
     let origin = settings.origins.get(&("edge".into(), "listen".into()));
     if origin.is_some_and(|origin| origin == GRPC_PORT) {
         settings.set("edge", "listen", edge.as_str(), GRPC_PORT)?;

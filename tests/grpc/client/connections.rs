@@ -310,7 +310,7 @@ async fn concurrent_commands_keep_their_order_after_a_rest() {
     }
 }
 
-/// It may have made other calls before the one that was not sent.
+/// The function may have made other calls before the one that was not sent.
 #[tokio::test(start_paused = true)]
 async fn a_goaway_does_not_make_at_leader_run_its_function_again() {
     let mut proxied = Proxied::start().await;

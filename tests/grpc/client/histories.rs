@@ -185,7 +185,7 @@ async fn one_clients_history_is_linearizable_through_frozen_leaders_and_goaways(
         let frozen = edges[&leader].freeze();
         cluster.isolate(leader);
         load.progress().await;
-        // It finds the calls that have waited, and knows of nothing that has happened since.
+        // The former leader finds the calls that have waited, and knows of nothing that has happened since.
         drop(frozen);
         sleep(Duration::from_millis(100)).await;
         cluster.heal();

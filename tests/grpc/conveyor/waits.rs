@@ -51,7 +51,7 @@ async fn a_command_waits_for_a_leader_until_its_deadline_or_a_shutdown() {
     edge.shutdown().await;
 }
 
-/// It could otherwise replace a newer checkpoint that its caller has saved at another node.
+/// The command could otherwise replace a newer checkpoint that its caller has saved at another node.
 #[tokio::test]
 async fn a_large_command_stops_waiting_for_a_leader_when_it_is_cancelled() {
     let _guard = waiting_guard();

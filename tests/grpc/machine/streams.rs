@@ -369,7 +369,7 @@ async fn dropped_queries_do_not_start() {
     let client = client([served.endpoint()], TIMEOUT);
     warm_up(&client, &node).await;
     let mut blocked = spawn(&client, 200, async |client| client.query("block", Local).await);
-    // It keeps their stream open.
+    // This query keeps the stream of the blocked ones open.
     let _patient = spawn(&client, 1, async |client| count(&client, AtLeast(1 << 40)).await);
     until("all workers block", || served.begun() == 64).await;
     blocked.shutdown().await;

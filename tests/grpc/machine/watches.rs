@@ -468,7 +468,7 @@ async fn watchers_that_do_not_read_hold_up_no_other_of_their_client() {
     }
     drop(busy);
     edge.shutdown().await;
-    // Their tasks end after their connections, and the guard's check does not let the runtime run them.
+    // The watches' tasks end after their connections, and the guard's check does not let the runtime run them.
     until("the watches end", || node.watchers() == 0).await;
     node.shutdown().await;
 }

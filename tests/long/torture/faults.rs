@@ -36,7 +36,7 @@ pub(crate) enum Fault {
     Full,
     /// Neither hears the others nor is heard.
     Isolate,
-    /// Its datagrams arrive, the others' do not.
+    /// The node's datagrams arrive, the others' do not.
     Deafen,
     /// The others' datagrams arrive, its own do not.
     Mute,
@@ -48,7 +48,7 @@ pub(crate) enum Fault {
     Snapshot,
     /// New certificates, taken up by the running process.
     Renew,
-    /// Its directory is lost: an empty one takes its place.
+    /// The node's directory is lost: an empty one takes its place.
     Replace,
 }
 
@@ -185,7 +185,7 @@ impl World {
         self.nodes[id as usize - 1].lock().await
     }
 
-    /// Those that run, in the order of their numbers, so that two strikes never wait for each other.
+    /// Locks the nodes that run, in the order of their numbers, so that two strikes never wait for each other.
     async fn running(&self, ids: &[u64]) -> Vec<MutexGuard<'_, Node>> {
         let mut held = Vec::new();
         for id in ids {
@@ -312,7 +312,7 @@ impl World {
         self.net.strike(&links, what, true);
     }
 
-    /// It may be refused, or find no leader.
+    /// The transfer may be refused, or find no leader.
     async fn transfer(&self, to: u64) {
         let client = self.processes.client(&self.members(), Duration::from_secs(3));
         let transferred = client.at_leader(|channel| async move {
@@ -399,7 +399,7 @@ impl World {
         }
     }
 
-    /// They leave again.
+    /// The nodes beyond the founders leave again.
     pub(crate) async fn shrink(&self) {
         self.count("shrink");
         for id in FOUNDERS + 1..=NODES {

@@ -171,7 +171,7 @@ async fn serves_again(world: &World) -> Duration {
         }
     }
     let client = world.processes.client(&world.members(), most);
-    // Its outcome may be unknown where leadership moves once more; then it is another command's turn.
+    // A command's outcome may be unknown where leadership moves once more; then it is another command's turn.
     while let Err(why) = client.propose(RouterCommand::Noop).await {
         let waited = begun.elapsed();
         assert!(waited < most, "no command is applied: {why}");

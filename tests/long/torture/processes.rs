@@ -25,7 +25,7 @@ fn program() -> Command {
     Command::new(other.unwrap_or_else(|| BINARY.into()))
 }
 
-/// Those that found the cluster; the others come and go.
+/// The nodes that found the cluster; the others come and go.
 pub(crate) const FOUNDERS: u64 = 3;
 pub(crate) const NODES: u64 = 5;
 /// From SIGTERM to the end of the process.
@@ -40,9 +40,9 @@ const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 /// Where a node is reached. Kept over runs: the members' addresses stand in the log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Ports {
-    /// Its own listener for peers.
+    /// The node's own listener for peers.
     pub(crate) peers: u16,
-    /// Its client edge.
+    /// The node's client edge.
     edge: u16,
     /// Where peers dial it.
     pub(crate) front: u16,
@@ -246,7 +246,7 @@ fn end_orphans(dir: &Path) {
         let Some(pid) = written.parse().ok().and_then(Pid::from_raw) else {
             continue;
         };
-        // Its number may belong to another process by now.
+        // The process ID may belong to another process by now.
         let settings = dir.join(format!("node-{node}.toml"));
         let process = PathBuf::from(format!("/proc/{pid}/cmdline"));
         let is_ours = || {

@@ -11,9 +11,9 @@ use super::site::{Draw, Site, ends};
 /// What a caller knows of a command in the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It was applied, as this entry.
+    /// The command was applied, as this entry.
     Applied(LogIndex),
-    /// It was applied; the index was not told.
+    /// The command was applied; the index was not told.
     AppliedSomewhere,
     NotApplied,
     Unknown,

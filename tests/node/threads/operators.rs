@@ -33,7 +33,7 @@ pub(crate) async fn operate(site: Arc<Site>, mut draw: Draw) {
             }
             3 => {
                 let credentials = site.places.certs.credentials(node.id()).expect("credentials");
-                // It fails only at a node that has stopped.
+                // A reload fails only at a node that has stopped.
                 let _ = node.reload_credentials(credentials);
             }
             4 => {

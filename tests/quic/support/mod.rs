@@ -123,7 +123,7 @@ impl Node {
         Self { rest, id, incarnation, address: transport.local_addr(), transport, events }
     }
 
-    /// It goes while these are in use.
+    /// Drops the node, and allows the resources `held` to be still in use.
     pub(crate) fn drop_but(mut self, held: &[&'static str]) {
         self.rest.but(held);
     }

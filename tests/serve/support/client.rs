@@ -48,7 +48,7 @@ pub(crate) async fn apply_all(site: &Site, commands: impl Iterator<Item = Router
 /// What a caller knows of a command.
 pub(crate) enum Fate {
     Applied(Box<ProposeResponse>),
-    /// It may have been applied.
+    /// The command may have been applied.
     Unknown,
 }
 

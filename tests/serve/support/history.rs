@@ -22,7 +22,7 @@ fn command(n: u64) -> RouterCommand {
             services: Vec::new(),
             pod_name: String::new(),
             namespace: String::new(),
-            // It must outlast the test.
+            // The registration must outlast the test.
             lease_ms: 0,
         },
         _ => RouterCommand::UpdatePipeline {

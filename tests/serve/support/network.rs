@@ -92,7 +92,7 @@ impl Wires {
             let front = Arc::new(front.expect("the port is still free"));
             let mut ways = Vec::new();
             for (from, &(sender, _)) in (1..).zip(ports) {
-                // Its own for each sender, so that answers are told apart.
+                // Each sender has its own socket, so that answers are told apart.
                 let way = Arc::new(UdpSocket::bind(local(0)).await.expect("a port"));
                 way.connect(local(receiver)).await.expect("local");
                 let back = Way {

@@ -59,7 +59,7 @@ fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     );
     match library {
         Library::Ours(..) => println!(", {:.1} in one thread", spread(|sample| sample.busiest_us)[1]),
-        // Its tasks move between threads.
+        // The tasks of openraft move between threads.
         Library::Openraft(..) => println!(),
     }
 }

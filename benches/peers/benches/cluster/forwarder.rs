@@ -93,14 +93,14 @@ impl Link {
 pub(crate) struct Totals {
     /// The bytes of the packets that were not lost.
     pub(crate) bytes: u64,
-    /// It includes the receiving host's IP stack, which runs inside the write to its device.
+    /// The processor time includes the receiving host's IP stack, which runs inside the write to its device.
     pub(crate) processor: Duration,
 }
 
 pub(crate) struct Forwarder(Arc<Mutex<Totals>>);
 
 impl Forwarder {
-    /// It runs until the process ends.
+    /// Starts the forwarder, which runs until the process ends.
     pub(crate) fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, link: Link) -> Self {
         let totals = Arc::default();
         let published = Arc::clone(&totals);

@@ -85,7 +85,7 @@ impl Cluster {
         run
     }
 
-    /// Those that all nodes have taken together.
+    /// The snapshots that all nodes have taken together.
     fn snapshots(&self) -> u64 {
         match self {
             Self::Ours(ours) => ours.snapshots(),
@@ -108,7 +108,7 @@ struct Side {
     /// The number of the next command.
     next: u64,
     samples: Vec<Sample>,
-    /// Those of all samples.
+    /// The disk bytes of all samples.
     disk: DiskBytes,
 }
 

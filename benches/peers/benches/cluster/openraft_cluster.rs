@@ -155,7 +155,7 @@ impl OpenraftCluster {
             let led = node.wait(TIMEOUT).current_leader(0, "it leads").await;
             led.expect("the first node leads");
         }
-        // It refuses commands until a quorum has answered it.
+        // The leader refuses commands until a quorum has answered it.
         let leader = members[0].node.wait(TIMEOUT);
         let applied = leader.applied_index_at_least(Some(1), "it commits").await;
         applied.expect("the leader commits its first entry");

@@ -17,7 +17,7 @@ const WAITING: usize = 64;
 /// Answers all connections, for as long as the runtime is there.
 pub(super) async fn serve(listener: TcpListener, node: Node, tls: TlsAcceptor) {
     while let Ok((stream, _)) = listener.accept().await {
-        // It ends with its connection, which is the other node's to close.
+        // The task ends with its connection, which is the other node's to close.
         tokio::spawn(serve_one(node.clone(), stream, tls.clone()));
     }
 }

@@ -28,7 +28,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// Those of its minimal benchmark, but for the command and the response.
+/// The types of openraft's minimal benchmark, but for the command and the response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Types;
 

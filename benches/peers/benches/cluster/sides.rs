@@ -108,7 +108,7 @@ pub(crate) struct Sample {
     pub(crate) syncs_per_second: f64,
     /// The processor time of this process for a commit, without the forwarder's.
     pub(crate) processor_us: f64,
-    /// That of conveyor-raft's busiest thread.
+    /// The processor time of conveyor-raft's busiest thread for a commit.
     pub(crate) busiest_us: f64,
     /// How far the slowest follower was behind at most.
     pub(crate) lag_secs: f64,

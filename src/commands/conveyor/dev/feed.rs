@@ -255,7 +255,7 @@ impl<'a> Feeder<'a> {
                 }
             }
             Err(ProposeError::Invalid(error)) => self.bad_line(command.place, &error.to_string()),
-            // It may still be applied, so it is not sent again.
+            // The command may still be applied, so it is not sent again.
             Err(error) if error.certainty() == Certainty::Unknown => self.tally.unknown += 1,
             Err(_) => {
                 self.waiting.insert(self.refused, command);

@@ -151,7 +151,7 @@ impl Editor {
                 break;
             }
         }
-        // It would expire anyway.
+        // The session would expire anyway.
         let _ = session.close().await;
         gravest(failures)
     }

@@ -91,7 +91,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
         Compared::Equal | Compared::Ahead => false,
     });
     writer.write(&old, &new, &named).await?;
-    // It would expire anyway.
+    // The session would expire anyway.
     let _ = writer.session.close().await;
     let copied = old.keys().filter(|name| !writer.refused.contains_key(*name)).count() as u64;
 

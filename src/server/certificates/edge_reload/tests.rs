@@ -30,7 +30,7 @@ enum Cas {
     Root,
     RootAndRetired,
     RootAndAdded,
-    /// It lacks the root of the edge's certificates.
+    /// This bundle lacks the root of the edge's certificates.
     Added,
 }
 
@@ -47,7 +47,7 @@ enum List {
 enum Peers {
     Accept,
     RefuseTheSame,
-    /// Their own list revokes the edge's first certificate.
+    /// The peers' own list revokes the edge's first certificate.
     RefuseTheSameAndRevokeFirst,
     RefuseAnother,
 }
