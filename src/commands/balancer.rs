@@ -74,14 +74,17 @@ async fn others_behind(client: &Client, first: &Reached, known: &BTreeSet<u64>) 
     if is_own || first.endpoint.starts_with("unix:") {
         return Vec::new();
     }
+
     let mut missing: BTreeSet<u64> = members.map(|member| member.node_id).collect();
     missing.retain(|node| !known.contains(node));
     let mut seen = BTreeSet::from([first.view.node_id]);
     let mut others = Vec::new();
+
     let probes = stream::repeat_with(|| client.reach(&first.endpoint));
     let mut probes = std::pin::pin!(probes.buffer_unordered(AT_ONCE));
     let give_up = Instant::now() + client.timeout();
     let mut made = 0;
+
     while !missing.is_empty() && made < PROBES_PER_NODE * (seen.len() + 1) {
         let Ok(Some(probe)) = timeout_at(give_up, probes.next()).await else {
             break;

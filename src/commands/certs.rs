@@ -276,6 +276,7 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
         }
         CertsCommand::Rotate { step, validity } => return rotate(&dir, step, validity.days, json),
     };
+
     print_report(&report, &next, json);
     Ok(())
 }
@@ -318,12 +319,14 @@ fn show(dir: &Path, json: bool) -> Result<(), Failure> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
     let all = certs::show(dir)?;
+
     if json {
         for info in &all {
             say!("{}", output::json(&value(info, now))?);
         }
         return Ok(());
     }
+
     for info in &all {
         let days = (info.not_after - now).div_euclid(DAY);
         let key = info.key_mode.map(|mode| format!(", key {mode:04o}"));
@@ -379,11 +382,13 @@ fn time(unix: i64) -> String {
 fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     let report = certs::revoke(dir, whom)?;
     let files = names(&report.files);
+
     if json {
         let serials: Vec<_> = report.serials.iter().map(|(serial, _)| serial).collect();
         say!("{}", output::document(json!({ "serials": serials, "files": files })));
         return Ok(());
     }
+
     for (serial, who) in &report.serials {
         let who = who.as_deref().unwrap_or("which is not in this directory");
         say!("revoked: {serial}, {who}");
@@ -402,6 +407,7 @@ fn rotate(dir: &Path, step: Option<RotateStep>, days: u32, json: bool) -> Result
         RotateStep::Issue => RotationStep::Issue,
         RotateStep::Retire => RotationStep::Retire,
     });
+
     let files = match step {
         Some(step) => certs::rotate(dir, step, days)?,
         None => Vec::new(),
@@ -409,11 +415,13 @@ fn rotate(dir: &Path, step: Option<RotateStep>, days: u32, json: bool) -> Result
     let files = names(&files);
     let rotation = certs::rotation(dir)?;
     let (state, next) = describe(&rotation, step);
+
     if json {
         let value = json!({ "state": state, "files": files, "next": next });
         say!("{}", output::document(value));
         return Ok(());
     }
+
     for file in &files {
         say!("  {file}");
     }

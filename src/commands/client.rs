@@ -265,6 +265,7 @@ impl Client {
         // The first endpoint also comes last, twice. It may be a balancer, and two of its five nodes may hang.
         let position = others.iter().position(|endpoint| **endpoint == first);
         others.rotate_left(position.map_or(0, |position| position + 1));
+
         let mut last = Failure::new("no endpoint given");
         for endpoint in [&first].into_iter().chain(others).chain([&first]) {
             let attempt = async {
@@ -277,6 +278,7 @@ impl Client {
                 answered.channel = Some(channel);
                 Ok::<_, Failure>(outcome)
             };
+
             match attempt.await {
                 Err(failure) if failure.exit() == Exit::Unavailable => last = failure,
                 ended => return ended,
@@ -324,6 +326,7 @@ impl Client {
         if found_no_leader && let Some(why) = self.why_leader_is_out_of_reach().await {
             return Failure::new(why).with(Exit::Unavailable);
         }
+
         if failed.exit() == Exit::Denied
             && self.endpoints.iter().all(|endpoint| endpoint.starts_with("unix:"))
             && let Ok(status) = self.at_any(async |node| self.status(node).await).await
@@ -345,6 +348,7 @@ impl Client {
         let asked = self.at_any(async |node| self.status(node).await);
         let status = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
         let leader = status.peers.iter().find(|peer| peer.node_id == status.leader_id)?;
+
         // A follower also names a leader that has just died or is frozen.
         let asked = self.at_any(async |node| self.status_of_all(node).await);
         let all = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
@@ -352,6 +356,7 @@ impl Client {
         if !matches!(relayed.answer, Some(Answer::Status(_))) {
             return None;
         }
+
         let address = &status.leader_endpoint;
         let why = if address.is_empty() {
             "has no address for clients".to_owned()
@@ -362,6 +367,7 @@ impl Client {
             }
             format!("cannot be reached from here at {address}")
         };
+
         let node = leader.node_id;
         Some(format!(
             "this call needs the leader, node {node}, which {why}: forward a port to node {node}, or run the command \
@@ -381,6 +387,7 @@ impl Client {
     ) -> Result<(), Failure> {
         let mut failed = Vec::new();
         let mut exit = Exit::Failed;
+
         for endpoint in &self.endpoints {
             let asked = async { ask(self.channel(endpoint).await?).await };
             match asked.await {
@@ -394,6 +401,7 @@ impl Client {
                 }
             }
         }
+
         if failed.is_empty() {
             return Ok(());
         }

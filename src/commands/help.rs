@@ -19,6 +19,7 @@ pub(crate) fn grouped(program: Command) -> Command {
     let list = program.clone().help_template("{subcommands}").render_help();
     let plain = list.to_string();
     let styled = list.ansi().to_string();
+
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     let mut groups = GROUPS.to_vec();
     for (plain, styled) in plain.lines().zip(styled.lines()) {
@@ -31,6 +32,7 @@ pub(crate) fn grouped(program: Command) -> Command {
         template += styled;
         template.push('\n');
     }
+
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     program.help_template(template)
 }

@@ -72,6 +72,7 @@ pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
         let request = client.request(TransferLeadershipRequest { to: 0 });
         answer(ClusterClient::new(node.clone()).transfer_leadership(request).await)?;
     }
+
     let give_up = Instant::now() + client.timeout();
     let now = loop {
         let now = client.status(node.clone()).await?;
@@ -86,6 +87,7 @@ pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
         }
         tokio::time::sleep(POLL).await;
     };
+
     client.print(&now, |now| match now.leader_id {
         0 => say!("node {} is not the leader", now.node_id),
         leader => say!("node {} is not the leader, node {leader} is", now.node_id),

@@ -96,6 +96,7 @@ pub(crate) fn fitted_table<const N: usize>(
             }
         }
     }
+
     while width.is_some_and(|width| widths.iter().sum::<usize>() + GAP * (N - 1) > width) {
         let shrinkable = (0..N).filter(|at| widths[*at] > least[*at]);
         let Some(at) = shrinkable.max_by_key(|at| (*at > 0, widths[*at])) else {
@@ -103,6 +104,7 @@ pub(crate) fn fitted_table<const N: usize>(
         };
         widths[at] -= 1;
     }
+
     for row in &mut rows {
         for (cell, width) in row.iter_mut().zip(widths) {
             if width_of(cell) > width {
@@ -138,6 +140,7 @@ pub(crate) fn table<const N: usize>(titles: [&str; N], rows: &[[String; N]]) -> 
             *width = width_of(cell).max(*width);
         }
     }
+
     let mut text = String::new();
     for line in lines() {
         for (cell, width) in line.iter().zip(widths) {

@@ -256,9 +256,11 @@ async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> R
         unknown: 0,
         bar,
     };
+
     let input = source.spawn(C::parse, |command| command.encoded_len() > BATCH_BYTES)?;
     let result = run.all(input).await;
     run.bar.finish_and_clear();
+
     if run.rejected.count > 0 && !client.json {
         note!("rejected: {}", run.rejected);
     }
@@ -269,6 +271,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> R
     } else if run.invalid.count > 0 && !args.serde {
         note!("note: for a service with a serde state of its own, give --serde");
     }
+
     let wrong = [
         (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
         (run.rejected.count > 0).then(|| format!("rejected: {}", output::count(run.rejected.count))),
@@ -331,6 +334,7 @@ impl<C: Command> Run<'_, C> {
                 next => next.or_else(|| input.try_recv().ok()),
             };
             let Some(item) = item else { break };
+
             let mut wait = Duration::ZERO;
             if let Ok(command) = &item.value {
                 bytes += command.encoded_len();
@@ -338,12 +342,14 @@ impl<C: Command> Run<'_, C> {
                     wait = pace.wait(command.at_ms(), Instant::now());
                 }
             }
+
             // An invalid line also ends the batch, so that outcomes are printed in order.
             let fits = item.value.is_ok() && wait.is_zero() && bytes <= BATCH_BYTES;
             if !fits && !batch.commands.is_empty() {
                 self.next = Some(item);
                 break;
             }
+
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
             }
@@ -426,6 +432,7 @@ impl<C: Command> Run<'_, C> {
             CommandOutcome::Unchanged(_) => {}
             _ => self.applied += 1,
         }
+
         let line = if self.client.json {
             Some(json_line(place, outcome)?)
         } else {

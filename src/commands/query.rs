@@ -61,12 +61,14 @@ pub(crate) async fn run(args: QueryArgs, knows_router: bool) -> Result<(), Failu
         (_, Consistency::Lease) => ReadConsistency::Lease,
         (_, Consistency::Linearizable) => ReadConsistency::Linearizable,
     };
+
     let client = Client::new(args.client)?;
     let read = client.cluster.query_from_json(query, consistency).await;
     let read = read.map_err(|error| explain(error, knows_router))?;
     let answer = msgpack::to_json(&read.answer).map_err(|why| {
         Failure::new(format!("the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"))
     })?;
+
     if client.json {
         let index = read.at.unwrap_or_default().index;
         let both = json!({ "index": index, "answer": answer });

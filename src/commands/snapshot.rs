@@ -41,6 +41,7 @@ pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), 
         Some(ValueSource::DefaultValue) => DEFAULT_TIMEOUT,
         _ => client.timeout(),
     };
+
     let ask = async |node: Channel| {
         let mut request = Request::new(TriggerSnapshotRequest {});
         request.set_timeout(timeout);
@@ -54,6 +55,7 @@ pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), 
     let show = |endpoint: &str, taken: &TriggerSnapshotResponse| {
         say!("{endpoint}: snapshot of entry {}.{}", taken.term, taken.index);
     };
+
     client.ask_each("snapshot", ask, show).await?;
     warn_of_balancers(&client).await;
     Ok(())
@@ -68,16 +70,19 @@ async fn until_hopeless(client: &Client, node: Channel) -> Failure {
             Ok(status) => status,
             Err(failure) => break format!("the node no longer answers: {failure}"),
         };
+
         if ReportedAdvice::NoSnapshot.is_in(&status) {
             break status.advice().to_owned();
         }
         if status.applied_index == 0 {
             break "the node has applied no entry yet".to_owned();
         }
+
         if !std::mem::replace(&mut has_noted, true) {
             note!("waiting for node {} to write its snapshot", status.node_id);
         }
     };
+
     // The node keeps the request, so it may still write the snapshot.
     Failure::new(why).with(Exit::Unknown)
 }

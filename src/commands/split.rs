@@ -54,6 +54,7 @@ pub(crate) async fn check(client: &Client, nodes: &[Reached]) -> Result<(), Fail
     if separate.len() < 2 {
         return Ok(());
     }
+
     // Clusters with different ids are separate on purpose.
     let statuses = separate.iter().map(|node| client.status(node.channel.clone()));
     let ids: Vec<_> = join_all(statuses).await.into_iter().map(|status| Some(status.ok()?.cluster_id)).collect();

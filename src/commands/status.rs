@@ -62,10 +62,12 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         note!("node {node} has no members yet; this is the status of the endpoints:");
         return of_endpoints(client, links).await;
     }
+
     let progress = join_all(all.nodes.iter().map(|member| copy_progress(client, member))).await;
     if are_out_of_reach(&all.nodes) {
         relay(client, &mut all.nodes).await;
     }
+
     let mut silent = Vec::new();
     for (member, copy_progress) in all.nodes.into_iter().zip(progress) {
         match member.status {
@@ -79,6 +81,7 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
             }
         }
     }
+
     if silent.is_empty() {
         Ok(())
     } else {
@@ -117,6 +120,7 @@ async fn relay(client: &Client, members: &mut [MemberStatus]) {
     if !members.iter().any(is_missing) {
         return;
     }
+
     let asked = client.at_any(async |node| client.status_of_all(node).await);
     let Ok(relayed) = asked.await else {
         return;
@@ -190,6 +194,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         0 => "none known".to_owned(),
         id => node_at(id, &status.leader_endpoint),
     };
+
     say!("{}", node_at(status.node_id, endpoint));
     say!("  role        {}, term {}", status.role().word(), status.term);
     say!("  leader      {leader}");
@@ -206,6 +211,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         "" => say!("  digest      not computed"),
         digest => say!("  digest      {}", output::digest(digest)),
     }
+
     say!("  version     {}", version(status));
     if let Some(upgrade) = &status.upgrade {
         say!("  in use      {}", in_use(upgrade));
@@ -215,6 +221,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
     }
     say!("  cluster     {}", status.cluster_id);
     say!("  incarnation {}", status.incarnation);
+
     for peer in &status.peers {
         if status.last_index == 0 && !peer.connected {
             say!("  waits for   node {} at {}", peer.node_id, peer.address);
@@ -224,6 +231,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
     if !status.refusals.is_empty() {
         say!("  refused     {}", counted(&status.refusals));
     }
+
     for certificate in &status.certificates {
         let name = &certificate.name;
         let days = certificate.days_left;
@@ -232,6 +240,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
             _ => say!("  certificate {name}: expired"),
         }
     }
+
     if status.repairing {
         say!("  under repair: it neither votes nor counts until its log is complete again");
     }
@@ -339,6 +348,7 @@ mod tests {
         };
         let frames = vec![FrameCount { kind: "heartbeat".to_owned(), sent: 7, received: 1000 }];
         let peer = PeerStatus { links: vec![down, up], frames, ..PeerStatus::default() };
+
         let text = show_links(&peer);
         let lines: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[1][..5], ["data", "us", "dialling", "-", "-"]);

@@ -62,10 +62,12 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
     let every = Duration::from_secs(args.every);
     let (counted, mut line) = watch::channel(String::new());
     let is_counting = counts_pipelines(knows_router) && !client.json;
+
     let show = async {
         let mut view = View::default();
         view.look(&client).await;
         let live = !args.once && !client.json && std::io::stdout().is_terminal();
+
         loop {
             if live {
                 say!("{CLEAR}{}{}", view.table(args.wide), *line.borrow());
@@ -73,11 +75,13 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
             if output::is_closed() {
                 return Ok(());
             }
+
             tokio::time::sleep(every).await;
             view.look(&client).await;
             if live {
                 continue;
             }
+
             if args.once && is_counting && view.leader().is_some() {
                 let _ = line.changed().await;
             }
@@ -90,6 +94,7 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
             }
         }
     };
+
     tokio::select! {
         ended = show => ended,
         never = count_pipelines(&client, every, counted), if is_counting => match never {},
@@ -223,6 +228,7 @@ impl View {
             let channel = self.nodes.get(endpoint).and_then(|node| node.channel.clone());
             asking.spawn(ask(client.clone(), endpoint.clone(), channel));
         }
+
         for (endpoint, answer) in asking.join_all().await {
             let node = self.nodes.entry(endpoint).or_default();
             match answer {
@@ -266,6 +272,7 @@ impl View {
             }
             (None, None) => "none of these nodes is the leader\n\n".to_owned(),
         };
+
         let rows = self.rows();
         text += &table(&rows, wide);
         text += &versions(&rows);
@@ -274,6 +281,7 @@ impl View {
                 text += &note_lines(&format!("{}: {note}", row.endpoint));
             }
         }
+
         if self.are_others_hidden() {
             text += &note_lines(
                 "The other members cannot be reached from here, as behind a port-forward or a load balancer. Use \
@@ -318,6 +326,7 @@ fn table(rows: &[Row], wide: bool) -> String {
         ];
         return output::table(titles, &cells.collect::<Vec<_>>());
     }
+
     let titles = ["NODE", "ROLE", "TERM", "APPLIED", "BEHIND", "PER S", "HEARD", "ENDPOINT"];
     let cells = cells.map(|[node, role, term, applied, behind, rate, heard, .., at]| {
         [node, role, term, applied, behind, rate, heard, at]
@@ -366,6 +375,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
     let Some(Seen { status, copy_progress, at }) = &node.now else {
         return Row { endpoint, role: "silent".to_owned(), note: node.silent.clone(), ..Row::default() };
     };
+
     let leads = leader.is_some_and(|leader| leader.node_id == status.node_id);
     let peer = leader.iter().flat_map(|leader| &leader.peers).find(|peer| peer.node_id == status.node_id && !leads);
     let committed = leader.map_or(status.commit_index, |leader| leader.commit_index);
@@ -378,6 +388,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         entries as f64 / (*at - before.at).as_secs_f64()
     });
     let notes = [status.failure.clone(), status.advice.clone(), status.stopping.then(|| "stopping".to_owned())];
+
     Row {
         endpoint,
         node: status.node_id,

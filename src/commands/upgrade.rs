@@ -56,6 +56,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         let why = "that node runs a release before 0.1.3: upgrade it, or ask another member";
         Failure::new(why).with(Exit::Unavailable)
     };
+
     let report = client.at_any(async |node| {
         let mut status = client.status(node.clone()).await?.upgrade.ok_or_else(too_old)?;
         // This comes first, because finalising ends the advice about a held upgrade.
@@ -63,6 +64,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         let all = all.inspect_err(|why| note!("the members' advice is not known: {why}"));
         let members = all.unwrap_or_default().nodes;
         let advice: Vec<_> = members.iter().flat_map(advice_of).collect();
+
         if finalizes {
             let request = client.request(FinalizeRequest {});
             let done = answer(UpgradeClient::new(node).finalize(request).await);
@@ -72,6 +74,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         }
         Ok(Report { status, advice })
     });
+
     client.print(&report.await?, print)
 }
 
@@ -106,6 +109,7 @@ pub(crate) fn in_use(status: &UpgradeStatus) -> String {
 
 fn print(Report { status, advice }: &Report) {
     say!("in use: {}", in_use(status));
+
     let rows = status.members.iter().map(|member| {
         let known = |text: String| {
             if member.feature_level > 0 { text } else { "-".to_owned() }
@@ -119,6 +123,7 @@ fn print(Report { status, advice }: &Report) {
     });
     let titles = ["NODE", "NEWEST LEVEL", "NEWEST VERSION", "HOLDS"];
     say!("{}", table(titles, &rows.collect::<Vec<_>>()).trim_end());
+
     say!("{}", status.pending.as_deref().unwrap_or("no upgrade is pending"));
     for line in advice {
         say!("{}", printable(line));

@@ -229,6 +229,7 @@ fn meta_text(meta: &MetaItem) -> String {
         (true, 0) => "yes, floor not known yet".to_owned(),
         (true, index) => format!("yes, floor {}.{index}", meta.repair_term),
     };
+
     let mut text = format!(
         "META  node {}, cluster {}\n      incarnation {}, founder {}\n      \
          update {}, term {}, voted for {vote}\n      \
@@ -268,6 +269,7 @@ fn batch_text(batch: &BatchItem) -> String {
         (false, _) => format!("{}..={last}", batch.first_index),
     };
     let behind = if batch.behind_damage { ", behind damage" } else { "" };
+
     format!(
         "  {:>10}  batch {} {} {what}  {} bytes, synced up to {}, committed {}{behind}",
         batch.offset,
@@ -285,11 +287,13 @@ fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, knows_router: bool) -> 
         Ok(Ok(time)) => time.to_string(),
         _ => format!("{} us", entry.time_us),
     };
+
     let payload = match args.payloads {
         Some(form) => Some(preview(entry.payload, form, args.preview)),
         None => command_text(entry, knows_router),
     };
     let payload = payload.map_or(String::new(), |text| format!("  {text}"));
+
     format!(
         "  {:>10}    {}.{} {} {} bytes  {time}{payload}",
         entry.offset,
@@ -342,6 +346,7 @@ fn check(args: &WalVerifyArgs, knows_router: bool) -> Result<(), Failure> {
         Ok(log) => check_snapshot(&args.dir, &files, log, knows_router),
         Err(_) => Ok(None),
     };
+
     if args.format.json() {
         let mut verdict = verdict_json(&verified, live);
         match &snapshot {
@@ -353,6 +358,7 @@ fn check(args: &WalVerifyArgs, knows_router: bool) -> Result<(), Failure> {
         }
         say!("{}", output::document(verdict));
     }
+
     let verified = verified?;
     let snapshot = snapshot?;
     if !args.format.json() {
@@ -368,6 +374,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified, knows_router: b
         0 => "the log still has every entry, so move that file away while the node is stopped",
         _ => "put the file back from a copy, or move this directory away and replace the node",
     };
+
     match snapshot::verify(dir) {
         Err(damage @ VerifyError::Damaged { .. }) => Err(Failure::new(format!("{damage}; {advice}"))),
         Ok(None) if start > 0 => {
@@ -415,6 +422,7 @@ fn verdict_json(verified: &Result<Verified, OpenError>, live: bool) -> serde_jso
             });
         }
     };
+
     let (verdict, torn_bytes) = match log.end {
         LogEnd::Clean => ("clean", 0),
         LogEnd::Unclean { torn_bytes, .. } => ("unclean", torn_bytes),
@@ -443,6 +451,7 @@ fn print_verified(log: &Verified, snapshot: Option<LogId>, live: bool) {
             torn.as_deref().unwrap_or("unfinished")
         ),
     };
+
     say!("{verdict}");
     say!("  node        {}, cluster {}", log.node, log.cluster);
     say!("  incarnation {}", log.incarnation);
@@ -457,6 +466,7 @@ fn print_verified(log: &Verified, snapshot: Option<LogId>, live: bool) {
         let floor = Some(floor).filter(|floor| floor.index > 0).unwrap_or_default();
         say!("  under repair, floor {floor}: it neither votes nor counts until it has caught up");
     }
+
     for segment in &log.segments {
         let range = match segment.range {
             Some((first, last)) => format!("entries {first}..={last}"),
@@ -481,6 +491,7 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
         }
         return Ok(());
     }
+
     let options = LogOptions {
         // Nothing is mapped here.
         allow_unsupported_fs: true,
@@ -489,6 +500,7 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     // A directory without a log must not get a lock file either.
     inspect(&reader, 0..=0, &mut |_| ControlFlow::Break(()))?;
     let medium = MappedDir::open(&args.dir, Arc::new(drop), &options)?;
+
     let plan = plan_repair(&**medium.files())?;
     if !args.format.json() {
         print_plan(&plan);
@@ -496,8 +508,10 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     if !args.yes && !output::confirm("Type yes to repair: ")? {
         return Err(Failure::new("not repaired; nothing was changed"));
     }
+
     let stamp = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     repair(&**medium.files(), &plan, &stamp)?;
+
     if args.format.json() {
         say!("{}", output::document(plan_json(&plan, Some(&stamp))));
         return Ok(());
@@ -523,6 +537,7 @@ fn plan_json(plan: &RepairPlan, stamp: Option<&str>) -> serde_json::Value {
 fn print_plan(plan: &RepairPlan) {
     say!("{}", plan.damage);
     say!("");
+
     say!("kept   everything up to entry {}", plan.kept);
     match plan.lost() {
         Some((first, last)) => {
@@ -539,6 +554,7 @@ fn print_plan(plan: &RepairPlan) {
     } else {
         say!("       none is known to be committed, but any may be")
     }
+
     for name in &plan.set_aside {
         say!("moved  {name} to repair-<time>-{name}");
     }

@@ -106,6 +106,7 @@ async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(
         client.cluster.reread_certificates(files.clone());
     }
     client.cluster.follow_members();
+
     let first_due = is_limited.then(|| Instant::now() + client.timeout());
     let options = WatchOptions {
         prefixes: args.prefixes,
@@ -116,6 +117,7 @@ async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(
         true => Source::Router(client.cluster.watch(options.clone())),
         false => Source::Machine(client.cluster.watch_machine(options.clone())),
     };
+
     let mut has_shown = false;
     loop {
         let due = first_due.filter(|_| !has_shown);
@@ -135,6 +137,7 @@ async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(
             },
         };
         has_shown = true;
+
         let mut out = io::stdout().lock();
         for event in shown.events {
             let line = if client.json { output::document(event).to_string() + "\n" } else { columns(&event) };
@@ -166,6 +169,7 @@ async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Op
     let mut event = std::pin::pin!(event);
     let mut report_at = begun + SILENCE;
     let mut has_reported = false;
+
     loop {
         let until = due.map_or(report_at, |due| due.min(report_at));
         if let Ok(event) = tokio::time::timeout_at(until, &mut event).await {
@@ -174,6 +178,7 @@ async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Op
         if due == Some(until) {
             return None;
         }
+
         if has_reported {
             let minutes = begun.elapsed().as_secs() / 60;
             note!(

@@ -62,6 +62,7 @@ impl Certificates {
     pub(super) fn new(config: &Config, node: NodeId) -> Result<Self, Failure> {
         let company_peers = CompanyPeers::new(config)?;
         let peers = peer_source(config)?;
+
         let edge = &config.edge;
         let has_tls = edge.plaintext == Plaintext::Off;
         let edge = match (&edge.client_ca, &edge.cert, &edge.key, &peers) {
@@ -81,6 +82,7 @@ impl Certificates {
             }
             _ => None,
         };
+
         Ok(Self {
             node,
             peers,
@@ -205,16 +207,19 @@ impl Certificates {
         if let Some(Source::Files(files)) = &self.edge {
             own_trusts.push(("[edge]", &files.ca, files.crl.as_deref()));
         }
+
         let missing = |&(section, ca, crl): &(_, &PathBuf, _)| match CaBundle::load_own(ca, crl) {
             Err(missing @ CompanyError::MissingList(_)) => Some(format!("{section} crl: {missing}")),
             _ => None,
         };
         let missing = own_trusts.iter().filter_map(missing);
+
         let skipped_own =
             own_trusts.iter().filter_map(|(_, ca, _)| skipped_own_cas(&ca.to_string_lossy(), &std::fs::read(ca).ok()?));
         let companies = self.company_edge.iter().chain([&self.company_peers.files]);
         let skipped = companies.filter_map(|files| files.cas().ok()??.skipped().map(str::to_owned));
         let skipped: BTreeSet<_> = skipped.chain(skipped_own).collect();
+
         let of_edge = [self.lacks_list(), self.lacks_host(endpoint)];
         missing.chain(skipped).chain(of_edge.into_iter().flatten()).collect()
     }
@@ -255,6 +260,7 @@ fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failu
             crl: file("crl", &peers.crl)?,
         })));
     }
+
     let file = peers.secret_file.clone().map(SecretSource::File);
     let variable = peers.secret.clone().map(SecretSource::Variable);
     match (file.or(variable), &peers.cluster) {

@@ -40,6 +40,7 @@ impl CompanyFiles {
         if crl.is_some() && ca.is_none() {
             return wrong("company_crl needs company_ca");
         }
+
         let own_cas = config.peers.ca.iter().chain(&config.edge.client_ca);
         Ok(Self {
             section,
@@ -116,6 +117,7 @@ impl CompanyPeers {
                 "[peers] needs both company_ca and certificate_name for a company's certificates",
             ));
         }
+
         let id = peers.cluster_id.as_ref();
         let id = id.map(|id| id.trim().to_ascii_lowercase().parse());
         Ok(Self {
@@ -137,12 +139,14 @@ impl CompanyPeers {
             let made = Credentials::from_company(self.cluster()?, node, certificate, cas, name);
             return made.context("[peers] company_cert");
         };
+
         let actual = credentials.cluster();
         if let Some(stated) = self.cluster_id.filter(|stated| *stated != actual) {
             return Err(Failure::new(format!(
                 "[peers] cluster_id is {stated}, but the cluster's own certificates are for {actual}"
             )));
         }
+
         if let Some((cas, name)) = trust {
             credentials = credentials.with_company_trust(cas, name).context("[peers] company_ca")?;
         }

@@ -95,6 +95,7 @@ pub(super) async fn options(config: &Config, identity: Option<EdgeIdentity>) -> 
         return Err(Failure::new("[edge] max_connection_age_s must be at least 1; drop it for no limit"));
     }
     backup_address(config).await?;
+
     let roles = edge.roles.iter().map(|(name, text)| Ok((name.clone(), role(text)?)));
     Ok(EdgeOptions {
         limits: limits(config)?,
@@ -120,6 +121,7 @@ fn limits(config: &Config) -> Result<EdgeLimits, Failure> {
             return Err(Failure::new(format!("{key} must be at least 1")));
         }
     }
+
     Ok(EdgeLimits {
         max_message_bytes: edge.max_message_bytes,
         max_connections: edge.max_connections,
@@ -147,6 +149,7 @@ fn security(config: &Config, identity: Option<EdgeIdentity>) -> Result<EdgeSecur
              drop it",
         ));
     }
+
     match (edge.plaintext, identity) {
         (Plaintext::Loopback, _) => match role(&edge.plaintext_role)? {
             role if role > Role::Writer => Err(EdgeError::PlainRole(role).into()),

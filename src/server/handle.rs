@@ -95,11 +95,13 @@ impl Server<Untyped> {
         if let Some(name) = &host.label {
             label_cluster(cluster, name);
         }
+
         let span = cluster_span(cluster);
         span.in_scope(|| log_start(node, &config.node.data_dir));
         for setting in config.overrides.iter().chain(&config.without_effect(origins)) {
             tracing::warn!(parent: &span, "{setting}");
         }
+
         let (publish, phase) = watch::channel(Phase::Starting);
         let (stop, stopped) = watch::channel(());
         let (reloads, requests) = mpsc::channel(1);
@@ -111,6 +113,7 @@ impl Server<Untyped> {
             stop: stopped,
             reloads: requests,
         };
+
         let running = tokio::spawn(supervisor.run().instrument(span));
         // A second task, so that a panic in a function of the host is reported too.
         tokio::spawn(async move {

@@ -110,6 +110,7 @@ impl Host {
             Some(file) if self.is_isolated => load_isolated(file, &self.sections)?,
             file => args.load(file, &self.sections)?,
         };
+
         if self.router.is_none() && config.backup.plaintext_listen.is_some() {
             return Err(Failure::new(
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
@@ -124,6 +125,7 @@ impl Host {
             let why = ConfigError::large_commands_for_router();
             return Err(Failure::new(format!("[node] {why}")));
         }
+
         Ok((config, origins))
     }
 

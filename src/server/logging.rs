@@ -47,12 +47,14 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
     if tracing::dispatcher::get_default(|dispatch| !dispatch.is::<NoSubscriber>()) {
         return Ok(());
     }
+
     let resumed = |dropped| tracing::warn!(dropped, "log lines were dropped: standard error was blocked");
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || QUEUE.write_to(&mut io::stderr(), resumed))
         .context("cannot start the log thread")?;
     QUEUE.lock().started = true;
+
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // The library's spans are the stages of a command: only their durations are of interest.
@@ -64,6 +66,7 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
         Format::Text => builder.try_init(),
         Format::Json => builder.json().try_init(),
     };
+
     std::panic::set_hook(Box::new(|panic| {
         let why = panic.payload_as_str().unwrap_or("unknown cause");
         let at = panic.location().map(ToString::to_string).unwrap_or_default();
@@ -174,6 +177,7 @@ impl Queue {
             state.bytes[severity as usize] -= line.len();
             state.writing = true;
             drop(state);
+
             let written = out.write_all(&line);
             let mut state = self.lock();
             state.writing = false;
@@ -186,6 +190,7 @@ impl Queue {
                 }
             };
             drop(state);
+
             self.changed.notify_all();
             if dropped > 0 {
                 resumed(dropped);

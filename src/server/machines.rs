@@ -49,6 +49,7 @@ where
         if let Err(error @ OpenError::Locked { .. }) = &locked {
             return Err(io::Error::other(error.to_string()));
         }
+
         let dir = data_dir.join(STORE);
         let open = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
@@ -58,6 +59,7 @@ where
             File::open(data_dir)?.sync_all()?;
             OnDisk::new(store)
         };
+
         let open_again = Arc::clone(&self.0);
         let closed = ClosedStore::new(data_dir);
         let reopen = Box::new(move || closed.open(&*open_again));

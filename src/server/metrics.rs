@@ -97,16 +97,19 @@ pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node:
             tokio::time::sleep(UPKEEP).await;
         }
     };
+
     describe_state_metrics();
     let Some(listener) = listener else {
         return updating.await;
     };
+
     let health = Arc::<Mutex<Health>>::default();
     let scraped = (Arc::clone(&host), node.clone());
     let render: Render = Arc::new(move || {
         let (host, node) = scraped.clone();
         Box::pin(async move { render(&host, &node).await })
     });
+
     tokio::select! {
         never = updating, if host.render.is_none() => never,
         never = check_health(&node, probe, &health) => never,
@@ -147,6 +150,7 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
         if connections.len() >= CONNECTIONS {
             connections.join_next().await;
         }
+
         let stream = match listener.accept().await {
             Ok((stream, _)) => {
                 failing = false;
@@ -160,6 +164,7 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
                 continue;
             }
         };
+
         let render = Arc::clone(&render);
         let health = Arc::clone(health);
         let serving = async move {
@@ -281,6 +286,7 @@ async fn answer(
             "/metrics, /live, /ready\n".to_owned()
         }
     };
+
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
     let headers = response.headers_mut();

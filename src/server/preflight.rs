@@ -39,6 +39,7 @@ pub(super) async fn check(config: &Config) -> Result<(), Failure> {
             socket(path).context(format!("[edge] {key}: cannot listen on {}", path.display()))?;
         }
     }
+
     own_address("[peers] listen", &config.peers.listen).await?;
     let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
     for (key, at) in [

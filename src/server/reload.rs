@@ -67,6 +67,7 @@ pub(super) async fn run(
     let mut peers = Watched::new("peers", started_with.peers);
     let mut clients = Watched::new("clients", started_with.edge);
     let mut last_kept = None;
+
     loop {
         let request = tokio::select! {
             () = tokio::time::sleep(INTERVAL) => None,
@@ -79,6 +80,7 @@ pub(super) async fn run(
         if !at_once && !settled {
             continue;
         }
+
         let peers = peers.reload(now.peers, at_once, || reload_peers(certificates, node));
         let is_due = certificates.edge_is_from_secret() && installed.at.needs_renewal();
         let is_new = at_once || is_due || now.edge != installed.edge;
@@ -87,6 +89,7 @@ pub(super) async fn run(
         let clients = clients.reload(now.edge, at_once || renews, || {
             reload_edge(certificates, edge, is_new, &mut last_kept, || installed = before.clone())
         });
+
         if let Some(request) = request {
             let _ = request.send(peers.and(clients));
         }
@@ -117,6 +120,7 @@ impl Watched {
         if !new && !self.refused {
             return Ok(());
         }
+
         let result = reload();
         self.last = now;
         self.refused = result.is_err();
@@ -147,6 +151,7 @@ fn reload_edge(
     let Some(Decision { identity, kept }) = certificates.edge_after(&old)? else {
         return Ok(());
     };
+
     // A reload verifies every connection, so a retry with the same files makes none unless the decision changes.
     if is_new || kept.is_none() || kept != *last_kept {
         edge.reload(&identity)?;
@@ -188,12 +193,14 @@ mod tests {
         let node = server.node().await.unwrap();
         node.wait_until_leading().await.unwrap();
         let endpoint = node.leader().endpoint;
+
         let answers = async || {
             let channel = connect(&endpoint, Some(&identity)).await.ok()?;
             let request = HealthCheckRequest::default();
             HealthClient::new(channel).check(request).await.ok()
         };
         assert!(answers().await.is_none(), "its certificate ended in 1979");
+
         WRONG_CLOCK.set(None);
         let answered = async {
             while answers().await.is_none() {
@@ -216,6 +223,7 @@ mod tests {
             });
             tried
         };
+
         assert!(!reloads(1, false, Ok(())), "unchanged");
         assert!(reloads(2, false, Err("not valid yet")));
         assert!(reloads(2, false, Err("not valid yet")));

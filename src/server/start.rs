@@ -37,6 +37,7 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     let certificates = Certificates::new(config, id)?;
     let cluster = cluster(config, id, certificates.peers()?).await?;
     cluster.validate(id)?;
+
     let raft = RaftConfig {
         node_id: id,
         election_timeout_min_ms: config.raft.election_timeout_min_ms,
@@ -54,10 +55,12 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     }
     let builder = node_builder(config, raft.clone());
     builder.validate().context("[raft]")?;
+
     logging::filter(&config.log.filter).context("[log] filter")?;
     if let Some(address) = &config.metrics.listen {
         resolve("[metrics] listen", address).await?;
     }
+
     Ok(Checked {
         raft,
         cluster,
@@ -87,6 +90,7 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
 pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -> Result<(AnyNode, Edge), Failure> {
     let Checked { raft, cluster, edge: mut options, company_roles } = check(config).await?;
     let id = raft.node_id;
+
     let listener = edge_options::listen(&config.edge.listen).await?;
     let operators = edge_options::operator_socket(config)?;
     #[cfg(feature = "conveyor")]
@@ -95,6 +99,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     if endpoint.is_empty() {
         tracing::warn!("followers cannot tell clients the address of this node: set [edge] advertise");
     }
+
     let changes = host.node_options.iter();
     let mut builder = changes.fold(node_builder(config, raft), |builder, change| change(builder));
     // After the host's changes, which may replace all options of the log.
@@ -103,6 +108,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     let replica = open(host, config).await?;
     let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;
     opened();
+
     if let Some(backup) = &mut options.backup {
         let listening = node.peer_address().to_string();
         backup.waiting = Some(Waiting {
@@ -111,6 +117,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
             client_endpoint: endpoint.clone(),
         });
     }
+
     let edge = EdgeBuilder::new(options)
         .company_roles(company_roles)
         .plaintext_anywhere(config.edge.allow_plaintext_anywhere)
@@ -129,6 +136,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
             return Err(error.into());
         }
     };
+
     tracing::info!(
         node_id = id,
         cluster = %node.status().cluster,
@@ -175,6 +183,7 @@ fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
     if let Some(term) = config.raft.start_above_term {
         builder = builder.start_above_term(term);
     }
+
     builder
         .log(log_options(config))
         .direct_writes(config.wal.direct_writes.unwrap_or_default())
@@ -206,6 +215,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
     // A listener on all addresses has none that others could dial; the list may name this node.
     let own = peers.list.iter().find(|peer| peer.id == id && listen.ip().is_unspecified());
     let advertise = peers.advertise.as_ref().or(own.map(|peer| &peer.addr));
+
     let cluster = match (peers.single, peers.list.is_empty(), peers.join) {
         (true, true, false) => Cluster::single(dir, credentials).listen(listen),
         (true, ..) => {
@@ -214,6 +224,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
         (false, _, true) => Cluster::joining(dir, credentials, listen, others),
         (false, _, false) => Cluster::new(dir, credentials, listen, others),
     };
+
     let cluster = cluster
         .strict_expiry(peers.strict_expiry)
         .congestion_control(peers.congestion_control)

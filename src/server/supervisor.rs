@@ -88,11 +88,13 @@ impl Supervisor {
             // The flag is for one start.
             self.config.wal.distrust_page_cache = false;
             self.phase.send_replace(Phase::Running(node.clone()));
+
             let (end, cancelled) = self.serve(&node, edge, seen, listener.as_ref()).await?;
             // A stop may also be requested while the tasks of a replaced node end.
             if !end.starts_again() || self.stop.has_changed().unwrap_or(true) {
                 closed.cancelled = closed.cancelled.or(cancelled);
             }
+
             match end {
                 End::Stopped => return Ok(closed),
                 End::TaskFailed(failure) => return Err(failure),
@@ -123,6 +125,7 @@ impl Supervisor {
         for task in &self.host.tasks {
             tasks.spawn(task(node.clone(), tasks.signal()));
         }
+
         let life = async {
             let ended = tokio::select! {
                 biased;
@@ -132,6 +135,7 @@ impl Supervisor {
                 failure = tasks.failed() => end_after_task(node.status(), failure),
                 never = reload::run(&self.certificates, seen, &mut self.reloads, node, &edge) => match never {},
             };
+
             match ended {
                 Ok(End::Stopped | End::TaskFailed(_) | End::ShutDown) => leave(node).await,
                 _ => drop(self.phase.send_replace(Phase::Changing)),
@@ -139,16 +143,19 @@ impl Supervisor {
             // Calls may hand work to the tasks until they end, and both need the node.
             edge.shutdown().await;
             let cancelled = tasks.finish(self.host.task_stop_timeout).await.err();
+
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
             if closed.is_ok() && !matches!(ended, Ok(End::ShutDown)) {
                 // A reader of a replaced node must not take the store before the next node does.
                 let stays_readable = !ended.as_ref().is_ok_and(End::starts_again);
                 release(node.store_release(stays_readable)).await;
             }
+
             let ended = ended?;
             closed.map_err(|_| Failure::new(CLOSE_TIMED_OUT))?;
             Ok((ended, cancelled))
         };
+
         tokio::select! {
             ended = life => ended,
             never = probes => match never {},
@@ -169,6 +176,7 @@ async fn leave(node: &AnyNode) {
         left = node.leave() => left,
         () = alone => return tracing::info!("no peer is connected to take over leadership"),
     };
+
     match left {
         Ok(Some(to)) => tracing::info!(to, "another leads"),
         Ok(None) => {}

@@ -100,6 +100,7 @@ impl Tasks {
         if timeout(within, finished).await.is_ok() {
             return Ok(());
         }
+
         let tasks = self.running.len();
         tracing::error!(tasks, "tasks of the host are cancelled, since they did not end within {within:?}");
         // The tasks of the next node may need their ports.

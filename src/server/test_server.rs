@@ -156,6 +156,7 @@ fn with_defaults(mut settings: Table) -> Table {
         // No test needs its log after a power cut, and the temporary directory may be in memory.
         wal = { allow_unsupported_fs = true }
     };
+
     for (name, keys) in defaults {
         let section = settings.entry(name).or_insert_with(|| Table::new().into());
         if let (Value::Table(section), Value::Table(keys)) = (section, keys) {

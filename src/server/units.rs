@@ -44,6 +44,7 @@ impl Unit {
                 "a comma before three digits is ambiguous: write 1500 without it, or a fraction as 1.5".to_owned()
             );
         }
+
         let in_steps_of = |step: Duration| {
             let nanos = duration(&text)?.as_nanos();
             let is_whole = nanos.is_multiple_of(step.as_nanos());

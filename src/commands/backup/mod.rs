@@ -200,6 +200,7 @@ fn show_count(records: &str, number: u64) {
 async fn list(args: ClientArgs) -> Result<(), Failure> {
     let (client, mut backup) = open(args).await?;
     let list = backups(&mut backup).await?;
+
     if client.json {
         for snapshot in &list.snapshots {
             say!("{}", output::json(snapshot)?);
@@ -220,6 +221,7 @@ async fn list(args: ClientArgs) -> Result<(), Failure> {
         let rows: Vec<_> = rows.collect();
         say!("{}", output::table(titles, &rows).trim_end());
     }
+
     for damaged in &list.damaged {
         note!("{}: damaged: {}", damaged.snapshot_id, damaged.why);
     }
@@ -250,8 +252,10 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
         };
         return client.print(&state, show);
     };
+
     let (mut backup, id) = nodes::find(&client, &id).await?;
     let list = backups(&mut backup).await?;
+
     if let Some(damaged) = list.damaged.iter().find(|one| one.snapshot_id == id) {
         return Err(Failure::new(format!("{id} is damaged: {}", damaged.why)));
     }
@@ -267,10 +271,12 @@ async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Resu
     let mut backup = BackupClient::new(client.any().await?);
     // No timeout, since the duration depends on the size of the state.
     let done = answer(backup.restore_snapshot(request).await)?;
+
     client.print(&done, |done| {
         done.snapshot.iter().for_each(show);
         show_count("services", done.service_count);
         show_count("pipelines", done.pipeline_count);
+
         if done.restored {
             say!(
                 "Restored. The node restarts as the first member, incarnation {}; then add other nodes \
@@ -304,11 +310,13 @@ async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Re
             _ => {}
         }
     }
+
     let there = confirmed.len() + unconfirmed.len();
     let old = [outdated(confirmed, keep), outdated(unconfirmed, keep)].concat();
     if old.is_empty() {
         note!("nothing to delete: the node has {there} of these backups");
     }
+
     for id in old {
         if !dry_run {
             let snapshot_id = id.clone();

@@ -35,6 +35,7 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
                 continue;
             }
         };
+
         if state.commit_index > 0 && !request.snapshot_id.starts_with(BackupId::UNCONFIRMED) {
             match create_confirmed(client, node.clone(), &request).await {
                 Ok(Some(made)) => {
@@ -60,10 +61,12 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
         }
         unconfirmed.push((endpoint, node, state));
     }
+
     let name = request.snapshot_id.clone();
     if !unconfirmed.is_empty() && !name.is_empty() && !name.starts_with(BackupId::UNCONFIRMED) {
         refuse_if_taken(client, &name).await?;
     }
+
     unconfirmed.sort_by_key(|(_, _, state)| Reverse(state.commit_index));
     for (endpoint, node, state) in unconfirmed {
         let dated = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
@@ -91,6 +94,7 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
     if client.endpoints().len() < 2 {
         return client.any().await;
     }
+
     let mut first = Err(Failure::new("no endpoint given"));
     for endpoint in client.endpoints() {
         let reached = client.channel(endpoint).await;
@@ -144,6 +148,7 @@ async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
         .map(|endpoint| async move { Some((endpoint.as_str(), client.channel(endpoint).await.ok()?)) });
     let nodes = join_all(connections).await.into_iter().flatten().collect();
     let search = backups_at(client, nodes, &[&unconfirmed_name(&made.snapshot_id)]).await;
+
     for mut old in search.found {
         if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
             continue;
@@ -181,6 +186,7 @@ async fn create_confirmed(
         Err(status) if status.code() == Code::Unimplemented => false,
         Err(_) => return Ok(None),
     };
+
     // No timeout, since the duration depends on the size of the state.
     let made = BackupClient::new(node).create_snapshot(request.clone()).await;
     match &made {
@@ -222,6 +228,7 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     let Err(status) = &deleted else {
         return Ok(name.to_owned());
     };
+
     let is_elsewhere = if has_reason(status, "Directory") {
         match list(client, &mut first).await {
             // A read-only directory fails whether or not it has the backup.
@@ -238,6 +245,7 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     if !is_elsewhere || may_have_effect(certainty(status)) {
         return Err(failure_of(status));
     }
+
     let Search { found, unread } = both_forms(client, name).await;
     let is_exact = |candidate: &Found<'_>| candidate.backup.snapshot_id == name;
     if !found.iter().any(is_exact) {
@@ -246,6 +254,7 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     for (endpoint, _) in unread {
         warn_of_directory(client, endpoint);
     }
+
     let newest = found.into_iter().rev().max_by_key(|candidate| (is_exact(candidate), candidate.position()));
     let mut found = newest.ok_or_else(|| failure_of(status))?;
     let name = found.backup.snapshot_id;
@@ -299,6 +308,7 @@ async fn backups_at<'a>(client: &Client, nodes: Vec<(&'a str, Channel)>, names: 
         let mut node = BackupClient::new(channel);
         (endpoint, list(client, &mut node).await, node)
     };
+
     let mut search = Search::default();
     for (endpoint, listed, node) in join_all(nodes.into_iter().map(ask)).await {
         match listed {

@@ -121,10 +121,12 @@ impl Part {
                 self.read()?
             }
         };
+
         let changed = || Err(Failure::new(CHANGED)).context(self.path.display());
         if hash.finish().as_ref() != sha256 || !self.has_its_name() {
             return changed();
         }
+
         rename_new(&self.path, out).context(out.display())?;
         // The part may have been replaced just now. Inodes cannot tell, since a rename changes them
         // in a mounted bucket.
@@ -132,6 +134,7 @@ impl Part {
             fs::remove_file(out).context(out.display())?;
             return changed();
         }
+
         // A directory that takes files need not be readable, and some shares cannot sync one.
         if let Err(error) = sync_names(&out.with_file_name("."))
             && error.kind() != ErrorKind::PermissionDenied

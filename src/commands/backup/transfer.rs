@@ -57,21 +57,25 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let (backup, id) = nodes::find(&client, &args.id).await?;
     let out = args.out.unwrap_or_else(|| format!("{}.snapshot", args.id).into());
+
     if out == Path::new("-") {
         let none = (0, Hash::new(&SHA256));
         let (size, _) = Fetching::new(backup, &id, io::stdout(), none).run().await?;
         note!("{} bytes of {id}", count(size));
         return Ok(());
     }
+
     if out.symlink_metadata().is_ok() {
         let why = format!("{} is there already", out.display());
         return Err(Failure::new(why));
     }
+
     let part = Part::open(&out)?;
     let had = match part.beginning {
         Some(_) => part.read()?,
         None => (0, Hash::new(&SHA256)),
     };
+
     let mut fetching = Fetching::new(backup, &id, &part.file, had);
     if let Some(beginning) = &part.beginning
         && !fetching.begins_with(beginning).await?
@@ -81,9 +85,11 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
             part.path.display()
         )));
     }
+
     let fetched = fetching.run().await;
     let (size, sha256) = fetched.inspect_err(|_| part.remove_if_empty())?;
     part.finish(&out, &sha256)?;
+
     let file = out.to_string_lossy();
     let fetched = serde_json::json!({ "snapshot_id": id, "file": file, "size_bytes": size });
     client.print(&fetched, |_| say!("{file}: {} bytes of {id}", count(size)))
@@ -132,6 +138,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             }
             tokio::time::sleep(PAUSE).await;
         }
+
         self.bar.finish_and_clear();
         let expected = self.whole.unwrap_or_default();
         if (self.at, self.hash.finish().as_ref()) == (expected.0, expected.1.as_slice()) {
@@ -151,6 +158,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             Ok(stream) => stream.into_inner(),
             Err(status) => return self.broke_off(&status).map(Some),
         };
+
         loop {
             match stream.message().await {
                 Ok(Some(chunk)) => {
@@ -175,6 +183,7 @@ impl<'a, W: Write> Fetching<'a, W> {
                 self.id, self.at
             )));
         }
+
         if !chunk.sha256.is_empty() {
             let whole = (chunk.total_size, chunk.sha256);
             if self.whole.get_or_insert_with(|| whole.clone()) != &whole {
@@ -185,6 +194,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             }
             self.bar.set_length(whole.0);
         }
+
         self.out.write_all(&chunk.data).and_then(|()| self.out.flush()).context("cannot write")?;
         self.hash.update(&chunk.data);
         self.at += chunk.data.len() as u64;
@@ -237,6 +247,7 @@ pub(super) struct UploadArgs {
 pub(super) async fn upload(args: UploadArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let node = client.any().await?;
+
     let bar = output::progress_bar(Some(0), BAR);
     let shown = bar.clone();
     let options = UploadOptions {
@@ -246,8 +257,10 @@ pub(super) async fn upload(args: UploadArgs) -> Result<(), Failure> {
         })),
         ..UploadOptions::default()
     };
+
     let taken = upload_backup(node, args.file, &args.id, options).await;
     bar.finish_and_clear();
+
     let taken = taken.map_err(|error| match error {
         ClientError::Invalid { why, .. } => Failure::new(why),
         ClientError::Deadline { .. } => {

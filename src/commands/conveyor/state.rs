@@ -43,6 +43,7 @@ pub(crate) struct StateArgs {
 pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let mut router = RouterClient::new(client.any().await?).max_decoding_message_size(MAX_PART);
+
     let consistency = match (args.at_least, args.consistency) {
         (Some(_), _) => proto::Consistency::AtLeastIndex,
         (_, Consistency::Local) => proto::Consistency::Local,
@@ -51,10 +52,12 @@ pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
     };
     let at_least_index = args.at_least.unwrap_or_default();
     let consistency = consistency as i32;
+
     if args.full {
         let request = GetStateRequest { at_least_index, consistency };
         return full(&client, &mut router, request).await;
     }
+
     let request = SummaryRequest { at_least_index, consistency };
     let summary = read(router.summary(client.request(request)).await)?;
     client.print(&summary, print)
@@ -67,6 +70,7 @@ async fn full(
 ) -> Result<(), Failure> {
     // No timeout: the duration depends on the size of the state.
     let mut parts = read(router.get_state(request).await)?;
+
     let mut out = BufWriter::new(io::stdout());
     let mut first = true;
     while let Some(part) = parts.message().await.map_err(|status| unread(&status))? {
@@ -81,6 +85,7 @@ async fn full(
             }
         }
     }
+
     output::written(out.flush());
     Ok(())
 }

@@ -141,11 +141,13 @@ impl Source {
             position: item.position,
             value: item.value.and_then(parse),
         });
+
         let runtime = tokio::runtime::Handle::current();
         let pass_on = move |item: Item<T>| {
             let must_wait = item.value.as_ref().is_ok_and(is_large);
             send.blocking_send(item).is_ok() && (!must_wait || runtime.block_on(send.reserve_many(AHEAD)).is_ok())
         };
+
         std::thread::Builder::new()
             .name("input".to_owned())
             .spawn(move || commands.all(pass_on))
@@ -167,6 +169,7 @@ pub(crate) fn single_value(text: &str) -> serde_json::Result<Value> {
 fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
     const LINE_ENDS: [char; 2] = ['\n', '\r'];
     let invalid = |why| Item { place: Place::at_line(1), position: 0, value: Err(why) };
+
     // The text of a file from Windows may have a byte-order mark or Ctrl-Z.
     let bare = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
     // Valid JSON has no line end within a string. On a single line, it needs no indentation.
@@ -174,6 +177,7 @@ fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
         Ok(_) => text.replace(LINE_ENDS, " "),
         Err(_) => text.to_owned(),
     };
+
     let has_lines = text.trim().contains(LINE_ENDS);
     let all: Vec<_> = items(Box::new(io::Cursor::new(text)), shape).collect();
     match all.iter().find_map(|item| item.value.as_ref().err()) {
@@ -202,6 +206,7 @@ fn check(bytes: Bytes, shape: Shape) -> io::Result<()> {
             Ok(None) => break,
         }
     }
+
     match first_error.filter(|_| !has_json) {
         Some((place, why)) => Err(unreadable(format!(
             "no line of it is valid ({place}: {why}): write JSON objects, as in the examples of --help"
@@ -222,6 +227,7 @@ fn items(bytes: Bytes, shape: Shape) -> impl Iterator<Item = Item<Value>> + Send
         let why = format!("{error} (the rest of the input is not read)");
         (Place::at_line(line), Err(why))
     };
+
     let parsed = iter::once_with(|| text::decode(counted)).flat_map(move |text| {
         let mut rest = Some(text.map(|text| Values::new(text, shape)));
         iter::from_fn(move || match rest.take()? {

@@ -56,6 +56,7 @@ fn every_form_gives_the_same_values_from_files_and_without_delay_from_pipes() {
     let a = json!({ "A": { "name": "é 🚚 ]}\",#" } });
     let b = json!({ "B": [{ "Noop": {} }] });
     let both = json!([a, b]);
+
     for (text, lines) in [
         (format!("# two\n{a}\n\n  {b}\n"), [2, 4]),
         (format!("{a},\n\u{feff}{b}\n\x1a"), [1, 2]),

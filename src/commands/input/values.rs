@@ -127,6 +127,7 @@ impl Values {
         let indent = self.indent;
         self.line += 1;
         self.indent = 0;
+
         if read == MAX_VALUE && bytes.last() != Some(&b'\n') {
             self.text.skip_until(b'\n')?;
             let why = format!("the line is longer than {MAX_VALUE} bytes");
@@ -135,11 +136,13 @@ impl Values {
         let Some(text) = as_text(&bytes) else {
             return Ok(Some(Err(NOT_UTF8.to_owned())));
         };
+
         // Files that were joined have byte-order marks inside, and by Windows' `copy` a Ctrl-Z at the end.
         let text = text.trim_matches(|character: char| character.is_whitespace() || "\u{feff}\x1a".contains(character));
         if text.is_empty() || ["#", "//", "```"].iter().any(|marker| text.starts_with(marker)) {
             return Ok(None);
         }
+
         let is_object = self.shape == Shape::Object || text.starts_with('{');
         let whole = text.trim_end_matches(',');
         let parsed = match self.shape {
@@ -150,6 +153,7 @@ impl Values {
             Ok(value) => return Ok(Some(Ok(value))),
             Err(error) => error,
         };
+
         // A serde command can contain others, and the lines that follow would be applied without it.
         let opens_more = self.shape == Shape::Any && opens_value(text);
         if error.is_data() && text.starts_with('{') && !opens_more {
@@ -166,6 +170,7 @@ impl Values {
         {
             return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
         }
+
         let why = cause(&error);
         if opens_more {
             return Err(unreadable(format!(
@@ -188,6 +193,7 @@ impl Values {
             Shape::Object => Outermost::deserialize(&mut parser).map(|Outermost(value)| value),
             Shape::Any => AnyValue::deserialize(&mut parser).map(|AnyValue(value)| value),
         };
+
         value.map_err(|error| {
             let value = format!("the JSON value that begins in line {first}");
             unreadable(match cause(&error).as_str() {

@@ -234,6 +234,7 @@ pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
         MembersCommand::Remove { node, change } => (change, Change::Remove(node), node),
         MembersCommand::Demote { node, change } => (change, Change::Demote(node), node),
     };
+
     let client = Client::new(change.client)?;
     make(&client, requested, change.expected, None).await.context(format!("node {node}"))
 }
@@ -246,6 +247,7 @@ async fn add(node: u64, learner: bool, new: NewMemberArgs, change: ChangeArgs) -
         (!must_run || runs(&client, view, &member).await).then_some(member)
     };
     let (view, added) = look_for(&client, node, &new, added).await?;
+
     if let Some(member) = added {
         if member.standing() == Standing::Learner && !learner {
             let why = format!("node {node} is a learner: use `members promote`");
@@ -253,6 +255,7 @@ async fn add(node: u64, learner: bool, new: NewMemberArgs, change: ChangeArgs) -
         }
         return already_done(&client, &view, member, new.wait).await;
     }
+
     let wait = new.wait;
     let member = new_member(&view, node, new)?;
     let awaited = wait.then(|| member.clone());
@@ -272,6 +275,7 @@ async fn replace(old: u64, with: u64, new: NewMemberArgs, change: ChangeArgs) ->
         (is_done && !is_refused.get()).then_some(member)
     };
     let (view, added) = look_for(&client, with, &new, added).await?;
+
     if let Some(member) = added {
         return already_done(&client, &view, member, new.wait).await;
     }
@@ -280,11 +284,13 @@ async fn replace(old: u64, with: u64, new: NewMemberArgs, change: ChangeArgs) ->
             "the members refuse the new node {with}, because the old one still runs: stop that first"
         )));
     }
+
     let wait = new.wait;
     let mut successor = new_member(&view, with, new)?;
     if let Ok(predecessor) = member(&view, with) {
         successor.priority = predecessor.priority;
     }
+
     let awaited = wait.then(|| successor.clone());
     let new = Some(successor);
     let requested = Change::Replace(ReplaceMember { old, new });
@@ -336,6 +342,7 @@ async fn look_for(
         if found || !new.wait || Instant::now() >= give_up {
             return Ok((view, added));
         }
+
         if !std::mem::replace(&mut said, true) {
             note!("waiting for node {node} to connect");
         }
@@ -372,6 +379,7 @@ fn new_member(view: &MembershipResponse, node: u64, args: NewMemberArgs) -> Resu
             )));
         }
     };
+
     let address = args.address.unwrap_or(reported.address);
     if let Some(advice) = loopback_advice(view).filter(|_| !is_loopback(&address)) {
         note!("warning: {advice}");
@@ -449,6 +457,7 @@ async fn find_status(
     for endpoint in client.endpoints().iter().chain(another) {
         asking.spawn(statuses(client.clone(), endpoint.clone()));
     }
+
     let give_up = tokio::time::Instant::now() + STATUS_TIMEOUT;
     while let Ok(Some(answer)) = tokio::time::timeout_at(give_up, asking.join_next()).await {
         let all = answer.ok().flatten().unwrap_or_default();
@@ -487,6 +496,7 @@ async fn make(
     if let Some(new) = &awaited {
         wait_until_it_votes(client, new, give_up).await?;
     }
+
     match (client.json, awaited) {
         (true, _) => say!("{}", output::document(serde_json::json!({ "index": index }))),
         (false, None) => say!("changed at index {index}"),
@@ -507,6 +517,7 @@ async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Insta
             Ok(answer) => return Ok(answer.into_inner().index),
             Err(error) => error,
         };
+
         let refusal = match &error {
             ClientError::Refused(status) => Some(&**status),
             _ => None,
@@ -517,6 +528,7 @@ async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Insta
         {
             return Err(Failure::new(invalid.why));
         }
+
         let busy = refusal.and_then(detail::<ChangeRefused>);
         if busy.is_some_and(|refused| refused.reason == "Busy") && Instant::now() < give_up {
             tokio::time::sleep(POLL).await;
@@ -535,10 +547,12 @@ async fn wait_until_it_votes(client: &Client, new: &Member, give_up: Instant) ->
             waiting.spawn(wait_at(client.clone(), endpoint.clone(), ask, new.clone()));
         }
     }
+
     let waited = tokio::time::timeout_at(give_up.into(), waiting.join_next()).await;
     if waited.is_ok() {
         return Ok(());
     }
+
     let node = new.node_id;
     let leader = find_status(client, None, |status| status.node_id == status.leader_id).await;
     let cause = leader.and_then(|leader| why_unreached(&leader, node));

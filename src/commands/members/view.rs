@@ -36,6 +36,7 @@ pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Fa
         let endpoint = endpoint.clone();
         asking.spawn(async move { client.reach(&endpoint).await });
     }
+
     let mut failure = Failure::new("no endpoint given");
     let mut nodes = Vec::new();
     for answer in asking.join_all().await {
@@ -45,6 +46,7 @@ pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Fa
         }
     }
     split::check(client, &nodes).await?;
+
     let mut answers: Vec<_> = nodes.into_iter().map(|node| node.view).collect();
     let leads = |answer: &MembershipResponse| answer.leader_id == answer.node_id;
     // Behind a port-forward the leader's address may be silent, and the command needs its time for more than this.
@@ -55,6 +57,7 @@ pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Fa
     {
         answers.push(leader.view);
     }
+
     let at = answers.iter().position(leads).unwrap_or_default();
     if answers.is_empty() {
         return Err(failure);
@@ -116,15 +119,18 @@ async fn releases(client: &Client) -> Releases {
 pub(super) async fn show(client: &Client) -> Result<(), Failure> {
     let view = look(client).await?;
     let releases = releases(client).await;
+
     if client.json {
         let shown = Shown { view: &view, versions: &releases };
         say!("{}", output::json(&shown)?);
         return Ok(());
     }
+
     match &view.in_force {
         Some(current) => print(&view, current, &releases),
         None => say!("node {} has no members yet", view.node_id),
     }
+
     if !view.waiting.is_empty() {
         say!("waits to be added");
     }

@@ -67,9 +67,11 @@ pub(super) fn decide(
         }
         Err(why) => why,
     };
+
     let Some(certificate) = certificate_to_keep(old, offer.cas.as_ref(), now) else {
         return Err(why);
     };
+
     // The files may be a stale copy, so they only count where they refuse a client.
     let offered = edge_identity(offer.own, offer.cas, Some(certificate.clone()))?;
     Ok(Decision {
@@ -94,6 +96,7 @@ fn after_refusal(
         identity = identity.with_company_certificate(certificate.clone());
         kept.push("its old certificate and key (the new ones are refused for peers)");
     }
+
     let (presented, cas) = identity.company_parts();
     let chain = presented.map_or(&[][..], CompanyCertificate::chain);
     if let Some((cas, old_cas)) = cas.zip(old.company_parts().1)
@@ -102,6 +105,7 @@ fn after_refusal(
         identity = identity.with_company_trust(mixed).context("[edge] company_ca")?;
         kept.push("an old revocation list (its issuer has not signed the new one)");
     }
+
     if kept.is_empty() {
         return Ok(Decision { identity, kept: None });
     }
@@ -141,11 +145,13 @@ fn preferred_certificate<'a>(
     if refusal.certificate.as_ref()?.chain() != new {
         return None;
     }
+
     let certificate = certificate_to_keep(old, cas, now)?;
     let chain = certificate.chain();
     if chain == new || cas.is_some_and(|cas| cas.names_any(chain)) {
         return None;
     }
+
     let bundles = || cas.into_iter().chain([peers_cas]);
     let is_sound = |one: &CertificateDer<'_>| {
         let alone = slice::from_ref(one);

@@ -127,10 +127,12 @@ impl Pod {
 async fn config_check_names_each_cause() {
     let pod = Pod::new();
     assert_eq!(pod.check(SETTINGS).await, "");
+
     let secret = Secret::generate().expect("random");
     secret.save(pod.path("secret")).expect("saved");
     fs::write(pod.path("other.crl"), TestCa::new("other").list(&[])).expect("written");
     let other_id = "secret_file = 'secret'\ncluster_id = '00112233445566778899AABBCCDDEEFF'\nsingle";
+
     for (from, to, expected) in [
         ("{ordinal}", "{id}", "expected the name shop-1.test, found shop-0.test"),
         ("{ordinal}", "{n}", "error: [peers] certificate_name"),
@@ -154,9 +156,11 @@ async fn config_check_names_each_cause() {
         let said = pod.check(&SETTINGS.replacen(from, to, 1)).await;
         assert!(said.starts_with("error: ") && said.contains(expected), "{to}: {said}");
     }
+
     let said = pod.check(&SETTINGS.replace("listen", "advertise = 'shop.test:1'\nlisten")).await;
     assert!(said.starts_with("[edge] company_cert lacks the advertised host"), "{said}");
     assert!(said.ends_with("expected the name shop.test, found shop-0.test"), "{said}");
+
     let usage = rcgen::ExtendedKeyUsagePurpose::ServerAuth;
     pod.mount(&pod.ca.leaf(&NAMES).only_for(usage).issue());
     assert!(pod.check(SETTINGS).await.contains("usage for client authentication"));
@@ -195,6 +199,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
     let server = builder.start().await.expect("started");
     let node = server.node().await.expect("a node");
     node.wait_until_leading().await.expect("leading");
+
     let (endpoint, billing) = (node.leader().endpoint, pod.ca.issue(&["Billing.test"]));
     let identity = pod.client(&billing, ExpectedServer::DialledHost);
     let mut options = ClientOptions::new([&endpoint], Some(identity));
@@ -214,6 +219,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
     let (identity, end) = (pod.client(&billing, renewed), 1 << 32);
     let refused = connect(&endpoint, Some(&identity)).await.expect_err("the old one");
     assert!(refused.to_string().ends_with("renewed.test, found shop-0.test"), "{refused}");
+
     pod.mount(&pod.ca.leaf(&[NAMES[0], "renewed.test"]).valid(0, end).issue());
     let reloaded = async {
         while connect(&endpoint, Some(&identity)).await.is_err() {
@@ -221,6 +227,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
         }
     };
     tokio::time::timeout(Duration::from_secs(30), reloaded).await.expect("reloaded");
+
     let ends = node.transport().expect("QUIC").certificate_ends();
     assert_eq!(ends[0], ("peer".to_owned(), end));
     server.stop().await.expect("stopped");
@@ -235,6 +242,7 @@ async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_the
     let server = pod.builder().start().await.expect("started");
     let node = server.node().await.expect("a node");
     node.wait_until_leading().await.expect("leading");
+
     let (endpoint, end) = (node.leader().endpoint, since_epoch().as_secs() + 3600);
     let leaf = pod.ca.leaf(&["billing.test"]).valid(0, end).issue();
     let identity = pod.client(&leaf, ExpectedServer::DialledHost);
@@ -250,6 +258,7 @@ async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_the
     let mut health = HealthClient::new(channel.expect("open"));
     let watch = health.watch(HealthCheckRequest::default()).await;
     let (mut watch, first) = (watch.expect("a stream").into_inner(), *lock(&dials));
+
     WRONG_CLOCK.set(Some(Duration::from_millis(1000 * end + 900)));
     let moved = async {
         while *lock(&dials) == first {
@@ -258,9 +267,11 @@ async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_the
         }
     };
     tokio::time::timeout(Duration::from_secs(30), moved).await.expect("a GOAWAY");
+
     let mut ended = std::pin::pin!(async { while let Ok(Some(_)) = watch.message().await {} });
     let early = tokio::time::timeout(Duration::from_millis(300), &mut ended).await;
     assert!(early.is_err(), "a stream goes on until the expiry");
+
     WRONG_CLOCK.set(Some(Duration::from_secs(end + 1)));
     tokio::time::timeout(Duration::from_secs(30), ended).await.expect("closed");
     WRONG_CLOCK.set(None);
@@ -341,6 +352,7 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
         WRONG_CLOCK.set(None);
         assert_eq!(connects(&clients[4], "renewed.test").await, now > end - 10);
     }
+
     install(&issuer.issue(&NAMES), issuer.list(&[]));
     server.reload().await.expect("usable");
     assert!(connects(&clients[4], NAMES[0]).await);

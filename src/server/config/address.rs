@@ -18,6 +18,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     for (key, address) in dialled.chain(advertised) {
         host_port(key, address, 1)?;
     }
+
     host_port("[peers] listen", &peers.listen, 0)?;
     if let Some(address) = &config.metrics.listen {
         host_port("[metrics] listen", address, 0)?;
@@ -29,6 +30,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         Some(path) => path_text("[edge] listen", Path::new(path))?,
         None => host_port("[edge] listen", &edge.listen, 0)?,
     }
+
     if let Some(url) = edge.advertise.as_ref().filter(|url| !url.starts_with(UNIX)) {
         let address = match url.strip_prefix("https://").or(url.strip_prefix("http://")) {
             Some(rest) => with_port(rest.strip_suffix('/').unwrap_or(rest)),
@@ -36,6 +38,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         };
         host_port("[edge] advertise", &address, 1)?;
     }
+
     path_text("[node] data_dir", &config.node.data_dir)?;
     config.backup.dir.as_deref().map_or(Ok(()), |dir| path_text("[backup] dir", dir))
 }

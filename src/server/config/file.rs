@@ -362,6 +362,7 @@ impl Backup {
         if every.is_some_and(|every| every.is_zero()) || self.keep == 0 {
             return Err("[backup] every_s and keep must be at least 1".to_owned());
         }
+
         match &self.dir {
             Some(dir) => Ok(Some(BackupOptions {
                 limits: BackupLimits {
@@ -436,6 +437,7 @@ impl Config {
             &mut self.edge.operator_socket,
             &mut self.backup.dir,
         ];
+
         for path in required.into_iter().chain(optional.into_iter().flatten()) {
             *path = base.join(&*path);
         }
@@ -484,6 +486,7 @@ impl Config {
             (_, Plaintext::Off) if self.edge.company_cert.is_some() => (&["hosts"], "[edge] company_cert is set"),
             _ => (&[], ""),
         };
+
         let mut found = Vec::new();
         for (section, (keys, why)) in [("peers", peers), ("edge", edge), ("edge", hosts), ("backup", backup)] {
             for key in keys {

@@ -74,9 +74,11 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
         // Other values are refused when the settings are parsed.
         _ => return Ok(()),
     };
+
     let pod = Pod::of(env)?;
     let id = i64::try_from(pod.ordinal + 1).map_err(|error| error.to_string())?;
     settings.set_default("node", "id", id, "POD_NAME")?;
+
     let port = |section, default: &str| {
         let listen = settings.get(section, "listen").and_then(Value::as_str);
         let port = listen.and_then(|listen| listen.rsplit_once(':'));
@@ -89,6 +91,7 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
     settings.set_default("peers", "advertise", format!("{own}:{peers}"), from)?;
     settings.set_default("edge", "advertise", format!("{own}:{clients}"), from)?;
     members(settings, &pod, &peers)?;
+
     if uses_secret {
         let Pod { set, namespace, .. } = &pod;
         // The names of a service that is called like the stateful set.
@@ -101,6 +104,7 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
     if uses_secret || settings.has_company("peers") {
         settings.set_default("peers", "cluster", pod.set, FROM_KUBERNETES)?;
     }
+
     // Beside a company's certificate, the cluster's own CAs are trusted only if the settings name them.
     let mut files = CERTIFICATES.to_vec();
     files.retain(|(section, ..)| !uses_secret && settings.get(section, "company_cert").is_none());
@@ -135,6 +139,7 @@ fn members(settings: &mut Settings, pod: &Pod, port: &str) -> Result<(), String>
     } else if pod.replicas == 1 {
         return Err("REPLICAS is 1: a cluster of one also needs [peers] single = true".to_owned());
     }
+
     let member = |ordinal: u64| {
         let mut entry = Table::new();
         let id = i64::try_from(ordinal + 1).unwrap_or_default();
@@ -143,6 +148,7 @@ fn members(settings: &mut Settings, pod: &Pod, port: &str) -> Result<(), String>
         entry.insert("addr".to_owned(), address.into());
         Value::Table(entry)
     };
+
     // A later pod announces itself to the leader, which may be a later pod too.
     let all = pod.replicas.max(pod.ordinal.min(MAX_REPLICAS));
     let all: Vec<_> = (0..all).map(member).collect();
@@ -182,11 +188,13 @@ impl Pod {
                 ))
             }
         };
+
         let pod = given("POD_NAME")?;
         let namespace = label("NAMESPACE")?;
         let set = label("CLUSTER_NAME")?;
         let replicas = given("REPLICAS")?;
         let service = label("HEADLESS_SERVICE")?;
+
         let ordinal = pod.strip_prefix(&set).and_then(|rest| rest.strip_prefix('-'));
         let ordinal = ordinal
             .and_then(plain_number)

@@ -109,6 +109,7 @@ impl ServeArgs {
             let peers = peers.map_err(|why| Failure::new(format!("--peers {why}")))?;
             flags.push(("peers", "list", peers));
         }
+
         let (mut config, origins) =
             sources::load(self.config.as_deref().or(default_file), std::env::vars_os(), flags, sections)?;
         config.wal.distrust_page_cache = self.distrust_page_cache;

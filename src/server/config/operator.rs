@@ -22,12 +22,14 @@ pub(super) fn fill(settings: &mut Settings) -> Result<(), String> {
     for (section, key, value) in config_map(&text)? {
         settings.set_default(section, key, value, CONFIG_MAP)?;
     }
+
     // Not the volume itself, which may hold the log of Conveyor's own router.
     settings.set_default("node", "data_dir", "/data/conveyor-raft", ORIGIN)?;
     settings.set_default("backup", "dir", "/data/conveyor-raft-backups", ORIGIN)?;
     settings.set_default("node", "auto_join", true, ORIGIN)?;
     // Clients in plain text cannot change members.
     settings.set_default("edge", "operator_socket", "/data/operator.sock", ORIGIN)?;
+
     // The operator's probes, like the operator and the sidecars, cannot use TLS.
     if settings.get("edge", "cert").is_none() && !settings.has_company("edge") {
         settings.set_default("edge", "plaintext", "loopback", ORIGIN)?;

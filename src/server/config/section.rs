@@ -38,6 +38,7 @@ impl Section {
                 "the program cannot have a section [{name}] of its own: the node uses that name"
             )));
         }
+
         let mut keys = settings.table.remove(name).unwrap_or_else(|| Table::new().into());
         while let Err(error) = (self.accept)(keys.clone()) {
             let text = error.to_string();
@@ -50,6 +51,7 @@ impl Section {
             let Some(((_, key), variable)) = variable else {
                 return Err(error).context(format!("{source}: [{name}]"));
             };
+
             // The value of a variable stays text unless the host's type refuses that.
             match keys[key].as_str().and_then(as_toml) {
                 Some(parsed) if !parsed.is_str() => keys[key] = parsed,

@@ -103,6 +103,7 @@ impl Settings {
         let Value::Table(keys) = keys else {
             return Err(format!("[{section}] is a value in the file, not a section"));
         };
+
         let value = value.into();
         let text = value.as_str().unwrap_or_default();
         // Variables are converted with replacement characters.
@@ -112,6 +113,7 @@ impl Settings {
         if value.to_string().contains(Secret::PREFIX) {
             return Err(MISPLACED_SECRET.to_owned());
         }
+
         let at = (section.to_owned(), key.to_owned());
         if let Some(earlier) = keys.insert(key.to_owned(), value) {
             self.overridden.insert(at.clone(), earlier);

@@ -35,6 +35,7 @@ pub(super) fn load(
     let mut settings = Settings::new(table.clone(), &source);
     let mut pod = BTreeMap::new();
     let mut secret = None;
+
     // Aliases first, so that a key's own variable wins.
     let (env, others): (Vec<_>, Vec<_>) = env.into_iter().partition(|(name, _)| is_own(name));
     for (name, value) in others {
@@ -56,6 +57,7 @@ pub(super) fn load(
             settings.set(section, key, value, name).map_err(wrong)?;
         }
     }
+
     for (name, value) in env {
         let name = name.to_string_lossy();
         let value = value.to_string_lossy();
@@ -65,9 +67,11 @@ pub(super) fn load(
     for (section, key, value) in flags {
         settings.set(section, key, value, "a flag").map_err(Failure::new)?;
     }
+
     for section in sections {
         section.take(&mut settings, &source)?;
     }
+
     // The host's sections are gone by now, and the names of their keys imply no unit.
     settings.convert_units().map_err(Failure::new)?;
     settings.drop_empty_addresses();
@@ -76,12 +80,14 @@ pub(super) fn load(
         // A cluster of one has no peers until it gets an address for them.
         settings.set_default("peers", "listen", "127.0.0.1:0", "default with single").map_err(Failure::new)?;
     }
+
     if file.is_none() && settings.table.is_empty() {
         return Err(Failure::new(format!(
             "no settings: name a file with --config; `{} help serve` shows an example",
             own_command()
         )));
     }
+
     let (mut config, origins) = parse(settings, secret, &source, file.and_then(Path::parent))?;
     config.overrides = file.map(|file| overrides(file, &table, &config, &origins)).unwrap_or_default();
     Ok((config, origins))
@@ -129,6 +135,7 @@ fn parse(
 ) -> Result<(Config, Origins), Failure> {
     let hidden = settings.overridden_by(aliases::DATA_DIR, "node", "data_dir");
     let hidden = hidden.and_then(|setting| setting.as_str()).map(PathBuf::from);
+
     let parsed: Result<Config, _> = settings.table.try_into();
     let mut config = parsed.map_err(|error| {
         let error = error.to_string();
@@ -137,6 +144,7 @@ fn parse(
     })?;
     config.peers.secret = secret;
     address::check(&config).map_err(Failure::new)?;
+
     let base = base.unwrap_or(Path::new(""));
     config.rebase(base);
     if let Some(hidden) = hidden {

@@ -88,6 +88,7 @@ fn the_environment_and_flags_win_over_the_file() {
     ];
     let flags = vec![("edge", "listen", Value::String("127.0.0.1:0".into()))];
     let config = from(FILE, &env, flags).expect("config");
+
     assert_eq!(config.raft.heartbeat_interval_ms, 40);
     assert_eq!(config.node.data_dir, Path::new("/2026"));
     assert_eq!(config.node.id.resolve("conveyor-2"), Ok(3));
@@ -216,6 +217,7 @@ fn every_key_can_be_given_by_its_variable_and_is_in_the_documents() {
     let documented = include_str!("../../../docs/configuration.md");
     let sections = known("CONVEYOR_RAFT__NOWHERE__AT_ALL");
     assert_eq!(sections.len(), all.len(), "{sections:?}");
+
     for section in sections {
         let variable = format!("CONVEYOR_RAFT__{}__", section.to_uppercase());
         let keys = known(&format!("{variable}NOWHERE"));
@@ -245,15 +247,18 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
         ("GRPC_PORT", "7000"),
     ];
     let config = from(FILE, &env, vec![]).expect("config");
+
     assert_eq!(config.node.data_dir, Path::new("/own"), "the key's own wins");
     assert_eq!(config.node.id.resolve("x"), Ok(4));
     assert_eq!(config.edge.listen, "0.0.0.0:7000");
     let peers: Vec<_> = config.peers.list.iter().map(|peer| (peer.id, &*peer.addr)).collect();
     assert_eq!(peers, [(2, "b:50052"), (3, "[::1]:1")]);
+
     for (name, wrong) in [("RAFT_PEERS", "2:b:1,3:c"), ("GRPC_PORT", "x")] {
         let error = from(FILE, &[(name, wrong)], vec![]).expect_err("refused");
         assert!(error.contains(name), "{error}");
     }
+
     let service = [("GRPC_PORT", "tcp://10.0.0.1:50051")];
     let config = from(FILE, &service, vec![]).expect("no alias");
     assert_eq!(config.edge.listen, "0.0.0.0:50051");
@@ -346,6 +351,7 @@ fn invalid_addresses_and_quoted_values_are_not_ignored() {
         let key = format!("[{}] {}", section.to_lowercase(), key.to_lowercase());
         assert!(refused.contains(&key), "{refused}");
     }
+
     let quoted = [
         ("DATA_DIR", "\"/data\""),
         ("CONVEYOR_RAFT__PEERS__LISTEN", "'0.0.0.0:1'"),
@@ -438,6 +444,7 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         name: String,
         tills: u32,
     }
+
     let shop = |section: &str, more: &str, env: &[(&str, &str)]| {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         write!(file, "{FILE}{more}").expect("write");
@@ -447,11 +454,13 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         let loaded = load(Some(file.path()), env, vec![], &[section]);
         loaded.map(|_| Vec::from_iter(given.try_iter())).map_err(|failure| failure.to_string())
     };
+
     assert_eq!(shop("shop", "", &[]), Ok(vec![(String::new(), 0)]));
     let file = "[shop]\nname = 'a'\ntills = 1";
     assert_eq!(shop("shop", file, &[]), Ok(vec![("a".into(), 1)]));
     let overridden = shop("shop", file, &[("NAME", "2026"), ("TILLS", "7")]);
     assert_eq!(overridden, Ok(vec![("2026".into(), 7)]));
+
     for (refused, words) in [
         (shop("shop", "", &[("TILLS", "many")]), "SHOP__TILLS: "),
         (shop("shop", "", &[("TILS", "1")]), "SHOP__TILS: "),
@@ -463,6 +472,7 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         let refused = refused.expect_err(words);
         assert!(refused.contains(words), "{refused}");
     }
+
     let all = Table::try_from(from(FILE, &[], vec![]).expect("valid")).expect("a table");
     assert!(all.keys().all(|name| section::OURS.contains(&name.as_str())));
 }

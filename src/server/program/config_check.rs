@@ -38,6 +38,7 @@ enum ConfigCommand {
 pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     let ConfigCommand::Check { settings, format } = args.command;
     let (config, origins) = host.load(settings)?;
+
     let mut all = Table::try_from(&config).context("the settings")?;
     if let (Some(_), Some(Value::Table(peers))) = (&config.peers.secret, all.get_mut("peers")) {
         peers.insert("secret".to_owned(), "<redacted>".into());
@@ -54,6 +55,7 @@ pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
             }
         }
     }
+
     for setting in &config.overrides {
         note!("warning: {setting}");
     }
@@ -66,5 +68,6 @@ pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     for warning in certificate_warnings(&config).await {
         note!("warning: {warning}");
     }
+
     dry_run(&config).await
 }

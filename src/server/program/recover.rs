@@ -219,6 +219,7 @@ fn print_plan(plan: &RecoveryPlan) {
         let address = &member.peer_address;
         say!("              node {}  {address}", member.replica.node);
     }
+
     say!("");
     say!("kept   the state at entry {}, digest {}", plan.last, output::digest(&format!("{:032x}", plan.digest)));
     print_doubts(plan);
@@ -233,6 +234,7 @@ fn print_doubts(plan: &RecoveryPlan) {
     if let Some((first, last)) = plan.superseded() {
         say!("       entries {first}..={last} of the log, which a newer snapshot supersedes");
     }
+
     match plan.uncertain() {
         Some((first, last)) => say!(
             "risen  entries {first}..={last}, {} of them: applied, although not known to be committed. Their clients \

@@ -16,6 +16,7 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
     logging::init(filter, config.log.format)?;
     runtime::warn_of_missing_workers();
     raise_open_files();
+
     // Installed before anything is open, so that an early SIGTERM also closes cleanly.
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut hangup = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
@@ -23,6 +24,7 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
         let recorder = metrics::install()?;
         host.render = Some(Box::new(move || recorder.render()));
     }
+
     let server = Server::spawn(host, config, &origins)?;
     let reloading = async {
         while hangup.recv().await.is_some() {
@@ -36,11 +38,13 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
         ended = server.wait_for_exit() => return ended,
         never = reloading => never,
     };
+
     if server.is_starting() {
         // Applying the log may take long. What is durable stays so.
         tracing::info!(signal, "ending before the node is up");
         return Ok(());
     }
+
     tracing::info!(signal, "closing");
     server.stop().await?;
     server.wait_for_exit().await

@@ -35,6 +35,7 @@ fn string(text: &str) -> String {
     if is_plain {
         return text.to_owned();
     }
+
     let mut quoted = String::new();
     for char in Value::from(text).to_string().chars() {
         // JSON allows these as they are, but YAML refuses them or takes them for line breaks.

@@ -101,6 +101,7 @@ impl DevCluster {
         for node in &self.nodes {
             node.wait_applied(index, timeout).await.context(format!("node {}", node.id()))?;
         }
+
         let give_up = Instant::now() + timeout;
         loop {
             let states: Vec<_> = self.nodes.iter().map(RaftNode::applied).collect();
@@ -131,6 +132,7 @@ impl DevCluster {
                 })
             })
             .collect();
+
         for one in closing {
             if let Err(error) = one.await {
                 tracing::error!(%error, "a node did not close");
@@ -155,6 +157,7 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) ->
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.clients)).await;
     let listener = listener.context(format!("port {} for clients", ports.clients))?;
     let endpoint = format!("http://{}", listener.local_addr()?);
+
     let cluster = match folder.ports.len() {
         1 => Cluster::single(folder.data(id), credentials),
         _ => {
@@ -164,6 +167,7 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) ->
             Cluster::new(folder.data(id), credentials, listen, members)
         }
     };
+
     let config = RaftConfig { node_id: id, ..RaftConfig::default() };
     let log = LogOptions {
         segment_bytes: SEGMENT_BYTES,
@@ -176,6 +180,7 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) ->
         .budgets(budgets)
         .start(RouterStateMachine::new(), cluster.client_endpoint(endpoint))
         .await?;
+
     let security = EdgeSecurity::PlainLoopback { role: Role::Writer };
     let edge = serve(node.clone(), EdgeOptions::new(security), listener).await?;
     Ok((node, edge))

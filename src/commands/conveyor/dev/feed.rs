@@ -118,6 +118,7 @@ impl<'a> Feeder<'a> {
     pub(super) async fn run(mut self, mut input: Input) -> Result<Tally, Failure> {
         self.tally.latency_us = Some(Histogram::new_with_max(MAX_LATENCY_US, 3)?);
         let started = Instant::now();
+
         loop {
             self.fill(&mut input).await?;
             if !self.under_way.is_empty() {
@@ -125,6 +126,7 @@ impl<'a> Feeder<'a> {
             } else if self.ended && self.waiting.is_empty() {
                 break;
             }
+
             if self.under_way.is_empty()
                 && let Some(error) = self.broken.take()
             {
@@ -134,6 +136,7 @@ impl<'a> Feeder<'a> {
                 self.pause(&error).await?;
             }
         }
+
         self.tally.elapsed = started.elapsed();
         self.bar.finish_and_clear();
         Ok(self.tally)
@@ -164,6 +167,7 @@ impl<'a> Feeder<'a> {
             if let Some(command) = self.waiting.pop_front() {
                 return Some(command);
             }
+
             let item = match input.try_recv() {
                 Ok(item) => Some(item),
                 Err(_) if !self.under_way.is_empty() => None,
@@ -174,6 +178,7 @@ impl<'a> Feeder<'a> {
                     item
                 }
             }?;
+
             // The first check is that of the client edge, which these commands do not pass. The node repeats the
             // second, but its refusal would break the pipeline.
             let checked = item.value.and_then(|line| {
@@ -239,6 +244,7 @@ impl<'a> Feeder<'a> {
         if let Err(error) = &answer {
             self.broken.get_or_insert_with(|| error.clone());
         }
+
         match answer {
             Ok(response) => {
                 self.tally.last_index = self.tally.last_index.max(response.index);
@@ -263,6 +269,7 @@ impl<'a> Feeder<'a> {
                 return;
             }
         }
+
         self.progress = Instant::now();
         self.draw(command.position);
     }

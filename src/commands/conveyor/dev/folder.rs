@@ -85,11 +85,13 @@ fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
             dir.display()
         )));
     }
+
     let secret = Secret::generate()?;
     secret.save(dir.join(SECRET))?;
     // For scripts that give `--certs` to every cluster.
     let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
     ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
+
     let file = DevFile { nodes: free_ports(nodes)? };
     fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(what())?;
     Ok(file.nodes)

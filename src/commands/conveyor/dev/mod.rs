@@ -65,8 +65,10 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let source = args.input.as_deref().map(Source::open).transpose()?;
     // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
+
     let folder = Folder::open(args.dir.as_deref(), args.nodes)?;
     let cluster = DevCluster::start(&folder, Budgets::default()).await?;
+
     let worked = tokio::select! {
         worked = work(&args, &cluster, source) => worked,
         _ = interrupt.recv() => Err(Failure::new("interrupted")),
@@ -76,6 +78,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     {
         stay(&args, report, &mut interrupt).await;
     }
+
     // The nodes must be closed before their directory is removed.
     cluster.shutdown().await;
     worked?.verdict()
@@ -90,9 +93,11 @@ async fn work(args: &DevArgs, cluster: &DevCluster, source: Option<Source>) -> R
         }
         None => Tally::default(),
     };
+
     let last = tally.last_index.max(cluster.commit_index());
     let nodes = cluster.agree(last, TIMEOUT).await?;
     let report = Report::new(cluster, tally, &nodes);
+
     if args.format.json() {
         say!("{}", output::json(&report)?)
     } else {

@@ -55,6 +55,7 @@ impl Report {
             [a, b] => (a.applied_index, &a.digest) == (b.applied_index, &b.digest),
             _ => true,
         });
+
         let quantile = |quantile| match &tally.latency_us {
             Some(latency) => latency.value_at_quantile(quantile) as f64 / 1000.0,
             None => 0.0,
@@ -62,6 +63,7 @@ impl Report {
         let summary: Option<Summary> = states.first().map(|state| state.view.summary());
         let seconds = tally.elapsed.as_secs_f64();
         let rate = if seconds > 0.0 { tally.commands() as f64 / seconds } else { 0.0 };
+
         Self {
             commands: tally.commands(),
             seconds,
@@ -107,6 +109,7 @@ impl Report {
                 say!("invalid lines: {}", count(self.bad_lines));
             }
         }
+
         match self.leader {
             Some(leader) => say!("leader: node {leader}, term {}", self.term),
             None => say!("leader: none at the moment, term {}", self.term),
@@ -123,6 +126,7 @@ impl Report {
         let counts: Vec<_> =
             self.state.iter().map(|(name, number)| format!("{} {}", count(*number), name.replace('_', " "))).collect();
         say!("state: {}", counts.join(", "));
+
         let all: Vec<_> = self.nodes.iter().map(|node| node.endpoint.as_str()).collect();
         let all = all.join(",");
         let Some(first) = self.nodes.first() else {

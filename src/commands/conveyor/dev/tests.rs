@@ -31,6 +31,7 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let cluster = DevCluster::start(&folder, Budgets::default()).await.expect("cluster");
     cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let leader = cluster.leader().expect("leader").clone();
+
     let (send, receive) = mpsc::channel(16);
     let lost = leader.id();
     let input = tokio::spawn(async move {
@@ -44,6 +45,7 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     });
     let tally = Feeder::new(&cluster, None, false).run(receive).await.expect("fed");
     input.await.expect("input");
+
     let counts = (tally.unchanged, tally.rejected.count, tally.applied + tally.unknown);
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);
 

@@ -43,10 +43,12 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     for (id, config) in &manifests.pipelines {
         check(config).context(format!("pipeline {id:?}"))?;
     }
+
     for warning in &manifests.warnings {
         note!("warning: {}", printable(warning));
     }
     tell_what_is_ignored(&manifests);
+
     let mut editor = Editor::new(args.change)?;
     let stored = editor.client.cluster.list_pipelines(PipelineFilter::default(), CURRENT);
     let (stored, endpoint) = stored.with_size(PAGE).all_with_endpoint().await.map_err(unanswered)?;
@@ -55,6 +57,7 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     let mut answered = Answered::at(endpoint);
     let stored = stored.pipelines;
     let stored: HashMap<_, _> = stored.iter().map(|record| (&record.pipeline_id, record)).collect();
+
     let mut changes = Vec::new();
     let mut outcome = Ok(());
     for (id, config) in &manifests.pipelines {
@@ -68,6 +71,7 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
             Some(_) if is_same => Change::UNCHANGED,
             Some(_) => "updated",
         };
+
         if !editor.dry_run && !is_same {
             let written = write(&editor.client, &mut answered, config, before.is_some()).await;
             outcome = written.context(format!("pipeline {id}"));
@@ -75,12 +79,14 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
         if outcome.is_err() {
             break;
         }
+
         let updated = before.filter(|_| !is_same);
         changes.push(Change {
             differences: updated.map_or_else(Vec::new, |old| differences::between(&old, config)),
             ..Change::new("pipeline", id, action)
         });
     }
+
     editor.report(&changes)?;
     outcome
 }
@@ -93,12 +99,14 @@ fn check(config: &PipelineConfig) -> Result<(), Failure> {
         config: config.encode_to_vec(),
     };
     create.validate_names().and_then(|()| create.validate())?;
+
     let count = config.stages.len();
     let most = crate::router::limits::MAX_STAGES;
     if count > most {
         let why = format!("it has {count} stages, and at most {most} are allowed");
         return Err(Failure::new(why));
     }
+
     for name in config.stages.iter().flat_map(|stage| [&stage.name, &stage.id]) {
         let assign = RouterCommand::assign_pipeline("pipeline", "sidecar", [name.as_str()]);
         let valid = assign.validate_names().and_then(|()| assign.validate());

@@ -130,10 +130,12 @@ impl Editor {
         if needed.is_empty() {
             return Ok(());
         }
+
         let session = self.client.cluster.open_session().await.map_err(unanswered)?;
         // A few checkpoints would exceed the size of a request.
         let is_small = |step: &Step| !matches!(step.0, RouterCommand::SaveServiceCheckpoint { .. });
         let runs = needed.chunk_by_mut(|a, b| is_small(a.0) && is_small(b.0));
+
         let mut failures = Vec::new();
         for batch in runs.flat_map(|run| run.chunks_mut(BATCH)) {
             let commands = batch.iter().map(|(step, _)| step.0.clone()).collect();
@@ -151,6 +153,7 @@ impl Editor {
                 break;
             }
         }
+
         // The session would expire anyway.
         let _ = session.close().await;
         gravest(failures)

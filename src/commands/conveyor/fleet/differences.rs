@@ -51,12 +51,14 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
     let mut set = |field: &str, value: String| {
         all.extend((!value.is_empty()).then(|| (field.to_owned(), value)));
     };
+
     set("name", config.name.clone());
     set("description", config.description.clone());
     set("enabled", config.enabled.to_string());
     set("source", services(config, &[StageType::Source]).join(", "));
     set("steps", format!("[{}]", steps(config).join(", ")));
     set("sink", services(config, &[StageType::Sink]).join(", "));
+
     for stage in &config.stages {
         let mut set = |field, value| set(&format!("stages.{}.{field}", stage.id), value);
         if stage.parallelism > 1 {
@@ -69,6 +71,7 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
             set("group_id", selector.group_id.clone());
         }
     }
+
     let edges = config.edges.iter().map(|edge| (&edge.from_stage, &edge.to_stage, edge.condition.is_some()));
     let chain = config.stages.array_windows().map(|[a, b]| (&a.id, &b.id, false));
     let shown = |(from, to, has_condition)| {
@@ -79,6 +82,7 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
     } else {
         set("edges", Vec::from_iter(edges.map(shown)).join(", "))
     }
+
     let labels = config.metadata.iter();
     all.extend(labels.map(|(key, value)| (format!("labels.{key}"), value.clone())));
     all
@@ -105,6 +109,7 @@ pub(super) fn between(before: &PipelineConfig, after: &PipelineConfig) -> Vec<Di
             fields.extend(stages.map(|(nth, stage)| (format!("stages.{nth}"), format!("{stage:?}"))));
         }
     }
+
     let all: BTreeSet<_> = from.keys().chain(to.keys()).collect();
     let changed = all.into_iter().filter(|field| from.get(*field) != to.get(*field));
     let difference = |field: &String| {
@@ -133,12 +138,14 @@ fn every_change_is_named() {
     };
     let after = config(&["a", "b"], "lake");
     let said = |before: &_| Vec::from_iter(between(before, &after).iter().map(ToString::to_string));
+
     assert!(said(&after).is_empty());
     assert_eq!(said(&config(&["b", "a"], "lake")), ["steps: [b, a] -> [a, b]"]);
     assert_eq!(
         said(&config(&["a", "mask", "a"], "s3")),
         ["sink: s3 -> lake", "steps: [a, mask, a] -> [a, b]; removes mask, a; adds b"]
     );
+
     let mut before = after.clone();
     before.stages[1].name = "other".to_owned();
     assert!(said(&before)[0].contains("other"));

@@ -34,6 +34,7 @@ pub(super) fn draw(stages: &[Stage], width: Option<usize>) -> String {
         let kind = kind.map(|kind| format!("{kind}, ")).unwrap_or_default();
         let title = format!("{} ({kind}stage {})", stage.service, stage.id);
         lines.push(wrapped("  ", margin, &title, width));
+
         let mut add = |text: &str| lines.push(wrapped(margin, &format!("{margin}  "), text, width));
         let most = width.map_or(usize::MAX, |_| DRAWN);
         for sidecar in stage.sidecars.iter().take(most) {
@@ -45,6 +46,7 @@ pub(super) fn draw(stages: &[Stage], width: Option<usize>) -> String {
         if let more @ 1.. = stage.sidecars.len().saturating_sub(most) {
             add(&format!("and on {more} more; --wide shows all"));
         }
+
         for namespace in &stage.kept_in {
             add(&format!(
                 "kept in the namespace {namespace}, with its checkpoints, as placed before the upgrade, until its \
@@ -55,6 +57,7 @@ pub(super) fn draw(stages: &[Stage], width: Option<usize>) -> String {
         if let Some(reason) = &stage.waits_for {
             add(&format!("waits for {reason}"));
         }
+
         if is_chain {
             lines.push("  v".to_owned());
         } else if !stage.next.is_empty() {
@@ -76,6 +79,7 @@ fn a_chain_has_arrows_and_a_branch_names_its_targets() {
     let mut stages = [stage("a", &["b"]), stage("b", &["c", "d"]), stage("c", &[]), stage("d", &[])];
     stages[0].sidecars = vec![StageSidecar { sidecar_id: "shop/a-0".to_owned(), state: "joining".to_owned() }];
     stages[2].waits_for = Some("a sidecar that offers c".to_owned());
+
     let drawn = [
         "  A (stage a)",
         "  |   on shop/a-0 (joining)",

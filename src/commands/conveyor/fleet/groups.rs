@@ -272,6 +272,7 @@ async fn read_lag(client: &Client, groups: &mut [Group]) -> Result<(), Failure> 
         Ok::<_, Failure>((source, ends))
     });
     let ends: BTreeMap<_, _> = reads.buffered(CONCURRENT).try_collect().await?;
+
     for group in groups {
         for committed in &mut group.offsets {
             committed.source_offset = ends[&committed.source].get(&committed.partition).copied();
@@ -292,10 +293,12 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
             && passes(args.stage.as_slice(), &group.stage)
             && args.member.as_ref().is_none_or(has)
     });
+
     let reads = stream::iter(all).map(|group| group.with_offsets(&view.client));
     let mut all: Vec<_> = reads.buffered(CONCURRENT).try_collect().await?;
     read_lag(&view.client, &mut all).await?;
     all.iter_mut().for_each(|group| group.offsets.clear());
+
     let titles = ["GROUP", "STATE", "MEMBERS", "GENERATION", "STAGE", "LAG"];
     view.list("groups", &all, titles, |group| {
         [
@@ -314,11 +317,13 @@ fn describe(group: &Group, view: &View) {
     view.field("State", &word(&group.state));
     view.field("Stage", &group.stage);
     view.field("Generation", &group.generation.to_string());
+
     if !group.members.is_empty() {
         say!("");
         let rows = group.members.iter().map(|member| [member.service_id.clone(), ranges(&member.partitions)]);
         view.table(["MEMBER", "PARTITIONS"], rows);
     }
+
     if group.offsets.is_empty() {
         return;
     }
@@ -343,8 +348,10 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let selection = &args.selection;
     let group = Group::read(&editor.client, &args.group).await?;
     group.refuse_if_in_use()?;
+
     let place = |offset: &Offset| (offset.source.clone(), offset.partition);
     let current: BTreeMap<_, _> = group.offsets.iter().map(|committed| (place(committed), committed.offset)).collect();
+
     let mut wanted = BTreeMap::new();
     if let Some(file) = &args.target.from_file {
         let saved = saved::<Saved>(file, "groups describe")?;
@@ -360,9 +367,11 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
             wanted.insert(place, offset);
         }
     }
+
     if wanted.is_empty() {
         return Err(group.nothing_selected());
     }
+
     let mut offsets = BTreeMap::<_, BTreeMap<_, _>>::new();
     let mut changes = Vec::new();
     for (place, offset) in wanted {
@@ -371,6 +380,7 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
         changes.push(set(group.offset(&source, partition), from, offset.to_string()));
         offsets.entry(source).or_default().insert(partition, offset);
     }
+
     let command = RouterCommand::ResetGroupOffsets { group_id: group.id, offsets };
     editor.run(vec![Step(command, changes)]).await
 }
@@ -380,9 +390,11 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
     let mut steps = Vec::new();
     args.groups.sort();
     args.groups.dedup();
+
     for id in args.groups {
         let group = Group::read(&editor.client, &id).await?;
         group.refuse_if_in_use()?;
+
         let deleted = |committed: &Offset| Change {
             from: Some(committed.offset.to_string()),
             ..group.offset(&committed.source, committed.partition)
@@ -393,6 +405,7 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
             steps.push(Step(RouterCommand::DeleteGroup { group_id: id }, changes));
             continue;
         }
+
         if selected.is_empty() {
             return Err(group.nothing_selected());
         }
@@ -405,5 +418,6 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
             Step(command, vec![deleted(offset)])
         }));
     }
+
     editor.run(steps).await
 }

@@ -139,6 +139,7 @@ impl Selection {
             let pick = |record| Position::of(record).filter(|position| self.has(&position.key()));
             return Ok(self.among(reads::records(client, pick).await?));
         }
+
         let cluster = &client.cluster;
         let mut all = Vec::new();
         for source in &self.sources {
@@ -149,10 +150,12 @@ impl Selection {
             let watermarks = pages.with_size(PAGE).all().await.map_err(unanswered)?.watermarks;
             all.extend(watermarks.into_iter().map(Record::Watermark));
         }
+
         for service in &self.services {
             let found = cluster.get_service_checkpoint(service, CURRENT).await;
             all.extend(found.map_err(unanswered)?.checkpoint.map(Record::Checkpoint));
         }
+
         Ok(self.among(all.into_iter().filter_map(Position::of)))
     }
 
@@ -223,6 +226,7 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
             None
         }
     };
+
     let editor = Editor::new(change)?;
     let current = selection.read(&editor.client).await?;
     let wanted = match saved {
@@ -230,6 +234,7 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
         None => numbered(&selection, &current, &target, event_time)?,
     };
     selection.check_found(&wanted)?;
+
     let mut steps = Vec::new();
     for (key, position) in wanted {
         let before = current.get(&key);
@@ -273,6 +278,7 @@ fn numbered(
             keys.extend(selection.kinds.iter().map(|kind| (*kind, source.clone(), Some(*partition))));
         }
     }
+
     let each = keys.into_iter().map(|key| {
         let before = current.get(&key).and_then(Position::number);
         let number = target.of(before, &positions::change(&key))?;

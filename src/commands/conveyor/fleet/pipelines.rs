@@ -181,9 +181,11 @@ impl From<PipelineDescription> for Pipeline {
             _ if waits.is_empty() => State::Updating,
             _ => State::Outdated,
         };
+
         let is_resting = |stage: &&StageDescription| stage.sidecars.iter().all(|sidecar| sidecar.state != "active");
         let rests_on = silent(description.stages.iter().filter(is_resting));
         let silent = silent(description.stages.iter());
+
         let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
         let mut stages: Vec<_> = config.stages.iter().map(|stage| described_stage(stage, &config)).collect();
         for stage in &mut stages {
@@ -202,6 +204,7 @@ impl From<PipelineDescription> for Pipeline {
                 stages = placed;
             }
         }
+
         Self {
             id: record.pipeline_id,
             state,
@@ -325,6 +328,7 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
             && passes(&args.state, &pipeline.state)
             && args.service.as_ref().is_none_or(runs)
     });
+
     let titles = ["PIPELINE", "STATE", "VERSION", "STAGES", "SIDECARS", "WAITS FOR"];
     view.list("pipelines", &all, titles, |pipeline| {
         let stages = pipeline.stages.iter().chain(&pipeline.running_stages);
@@ -362,9 +366,11 @@ fn describe(pipeline: &Pipeline, view: &View) {
         state => word(&state),
     };
     let labels = pipeline.labels.iter().map(|(key, value)| format!("{key}={value}"));
+
     view.field("Pipeline", &pipeline.id);
     view.field("State", &state);
     view.field("Waits for", &pipeline.waits_for.join("; "));
+
     if let Some(sidecars) = name_silent(pipeline.rests_on.iter()) {
         let text = format!("{sidecars}; records pass only if such a sidecar still runs");
         view.field("Rests on", &text);
@@ -381,9 +387,11 @@ fn describe(pipeline: &Pipeline, view: &View) {
         );
         view.field("Warning", &text);
     }
+
     view.field("Labels", &labels.collect::<Vec<_>>().join(", "));
     view.field("Created", &pipeline.created_at);
     view.field("Updated", &pipeline.updated_at);
+
     match &pipeline.stages[..] {
         [] => say!("\nVersion {version} describes no stages."),
         stages => say!("\nStages of version {version}:\n{}", draw(stages, view.width)),

@@ -25,6 +25,7 @@ pub(super) fn shared_ports<'a>(
             services.entry(&sidecar.sidecar_id).or_default().insert(&stage.service);
         }
     }
+
     let mut roles = BTreeMap::<u16, BTreeSet<_>>::new();
     for (id, endpoint) in endpoints {
         let port = endpoint.trim_end_matches('/').rsplit_once(':');
@@ -33,6 +34,7 @@ pub(super) fn shared_ports<'a>(
         }
     }
     roles.retain(|_, roles| roles.len() > 1);
+
     let shared = roles.into_iter().map(|(port, roles)| {
         let services: BTreeSet<&str> = roles.into_iter().flatten().copied().collect();
         SharedPort { port, services: services.into_iter().map(str::to_owned).collect() }

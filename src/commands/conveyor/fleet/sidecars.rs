@@ -183,6 +183,7 @@ impl From<SidecarDescription> for Sidecar {
             true if description.pipelines.is_empty() && description.unconfirmed.is_empty() => State::Drained,
             true => State::Draining,
         };
+
         Self {
             id: record.sidecar_id,
             state,
@@ -271,6 +272,7 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
             && passes(&args.state, &sidecar.state)
             && args.pipeline.iter().all(|id| sidecar.pipelines.contains(id))
     });
+
     let titles = ["SIDECAR", "STATE", "SILENT", "PIPELINES", "SERVICES"];
     view.list("sidecars", &all, titles, |sidecar| {
         let services = sidecar.services.iter().map(|service| &*service.service_name);
@@ -298,6 +300,7 @@ fn describe(sidecar: &Sidecar, view: &View) {
     view.field("Registered", &sidecar.registered_at);
     view.field("Pipelines", &sidecar.pipelines.join(", "));
     view.field("Unconfirmed", &sidecar.unconfirmed.join(", "));
+
     if !sidecar.services.is_empty() {
         say!("");
         let rows = sidecar.services.iter().map(|service| {
@@ -305,6 +308,7 @@ fn describe(sidecar: &Sidecar, view: &View) {
         });
         view.table(["SERVICE", "TYPE", "HEALTH", "ENDPOINT"], rows);
     }
+
     if !sidecar.stages.is_empty() {
         say!("");
         let rows = sidecar.stages.iter();
@@ -332,12 +336,14 @@ async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let give_up = Instant::now() + Duration::from_secs(args.wait.unwrap_or(0).into());
     let named = async || find(&editor.client, &args.namespace, &args.sidecars).await;
     let found = patiently(give_up, named).await?;
+
     let steps = found.iter().map(|sidecar| {
         let sidecar_id = sidecar.id.clone();
         let change = Change::new("sidecar", &sidecar.id, if undo { "undrained" } else { "draining" });
         Step::when(sidecar.draining == undo, RouterCommand::DrainSidecar { sidecar_id, undo }, change)
     });
     editor.run(steps.collect()).await?;
+
     let Some(seconds) = args.wait.filter(|_| !editor.dry_run) else {
         return Ok(());
     };
@@ -376,11 +382,13 @@ async fn remove(args: RemoveArgs) -> Result<(), Failure> {
     } else {
         found = find(&editor.client, &args.namespace, &args.sidecars).await?;
     }
+
     if let Some(routes) = found.iter().find_map(Sidecar::routes).filter(|_| !args.force) {
         return Err(Failure::new(format!(
             "{routes}, and would keep them: drain it first, or give --force; nothing was changed"
         )));
     }
+
     let steps = found.iter().map(|sidecar| {
         let change = Change::new("sidecar", &sidecar.id, "removed");
         Step(RouterCommand::deregister_sidecar(&sidecar.id), vec![change])

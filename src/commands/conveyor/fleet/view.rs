@@ -68,6 +68,7 @@ impl View {
         if !self.watch {
             return Ok(());
         }
+
         let watch = async {
             let mut pause = POLL;
             let mut is_failing = false;
@@ -89,6 +90,7 @@ impl View {
             }
             Ok(())
         };
+
         tokio::select! {
             ended = watch => ended,
             _ = tokio::signal::ctrl_c() => Ok(()),
@@ -161,6 +163,7 @@ fn fitted<const N: usize>(
         if whole.lines().all(|line| output::width_of(line) <= width) {
             return whole;
         }
+
         titles[at] = "AGE";
         for row in &mut rows {
             if let Ok(time) = row[at].parse::<Timestamp>() {
@@ -170,6 +173,7 @@ fn fitted<const N: usize>(
             }
         }
     }
+
     output::fitted_table(titles, rows, width)
 }
 

@@ -69,6 +69,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let old = client.channel_as(&args.from, None).await;
     let mut from = Reader::new(&client, old.context("old cluster")?, true);
+
     let mut list = named.clone();
     from.discover(&mut list).await?;
     let mut both = async || {
@@ -76,6 +77,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
         let mut to = Reader::new(&client, client.any().await?, false);
         Ok::<_, Failure>((old, to.records(&mut list.clone()).await?))
     };
+
     // Opened first, since it waits for a leader.
     let session = match client.cluster.open_session().await {
         Ok(session) => session,
@@ -84,6 +86,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
         Err(error) => return Err(client.failure_at_leader(error).await),
     };
     let mut writer = Writer { session, refused: BTreeMap::new() };
+
     let (mut old, new) = both().await?;
     old.retain(|name, record| match record.compare(new.get(name)) {
         Compared::Missing | Compared::Behind => true,
@@ -99,6 +102,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
     old.extend(again);
     let mut report = Report { copied, different: writer.refused, unknown: unknown(&named, &old), ..Report::default() };
     report.compare(&old, &new);
+
     client.print(&report, Report::print)?;
     match report.different.len() {
         0 => Ok(()),
@@ -131,6 +135,7 @@ impl Writer {
             let name = format!("group {group:?}");
             self.send(commands.map(|command| (&name, command))).await?;
         }
+
         let (small, large): (Vec<_>, Vec<_>) = due.iter().partition(|(_, record)| record.progress().is_some());
         // Pipelines sort last, so that none starts before its offsets and checkpoints are there.
         for batch in small.chunks(BATCH).chain(large.chunks(1)) {
@@ -153,6 +158,7 @@ impl Writer {
         if commands.is_empty() {
             return Ok(());
         }
+
         let results = self.session.propose_batch(commands).await;
         let mut failures = Vec::new();
         for (name, result) in names.into_iter().zip(results.map_err(failure)?) {
@@ -176,6 +182,7 @@ fn unknown(named: &List, old: &Records) -> Vec<String> {
     let mut found = BTreeSet::new();
     let mut notes = BTreeSet::new();
     let mut watermarks = false;
+
     for record in old.values() {
         match record {
             Record::Offset { group: Some(group), .. } => {
@@ -195,11 +202,13 @@ fn unknown(named: &List, old: &Records) -> Vec<String> {
             Record::Pipeline(_) => {}
         }
     }
+
     let sources = named.sources.iter().map(|id| ("source", id));
     let services = named.services.iter().map(|id| ("service", id));
     let groups = named.groups.keys().map(|id| ("group", id));
     let absent = sources.chain(services).chain(groups).filter(|subject| !found.contains(subject));
     notes.extend(absent.map(|(kind, id)| format!("{kind} {id:?}: the old node has nothing under this id")));
+
     let general = [
         found.is_empty().then_some("all offsets: a restarted old node shows none before its next commit"),
         (!watermarks).then_some("watermarks: the old node returns none; sources report them again"),

@@ -58,11 +58,13 @@ impl<'a> Reader<'a> {
             let path = format!("/{}.{method}", self.package).parse()?;
             let request = self.client.request(request.clone());
             let called = self.node.unary(request, path, ProstCodec::default()).await;
+
             let unknown = matches!(&called, Err(status) if status.code() == Code::Unimplemented);
             if unknown && self.package != "conveyor" {
                 self.package = "conveyor";
                 continue;
             }
+
             let answer: T = read(called).context(format_args!("{side} cluster, {method}"))?;
             empty += 1;
             if !self.old || answer.encoded_len() > 0 || empty == EMPTY_ANSWERS {
@@ -81,11 +83,13 @@ impl<'a> Reader<'a> {
             list.services.insert(service.service_id);
             list.groups.entry(service.group_id).or_default();
         }
+
         // Some releases answer with all sources, for any pipeline; others with none.
         let request = GetPipelineCheckpointsRequest::default();
         let all: GetPipelineCheckpointsResponse = self.call(SOURCES, request).await?;
         list.sources.extend(all.source_offsets.into_keys());
         list.sources.extend(all.watermarks.into_iter().map(|watermark| watermark.source_id));
+
         list.sources.remove("");
         list.groups.remove("");
         Ok(())
@@ -102,15 +106,18 @@ impl<'a> Reader<'a> {
                 list.sources.insert(source);
             }
         }
+
         for service in list.services.iter().cloned() {
             let request = GetCheckpointRequest { service_id: service.clone() };
             let saved: GetCheckpointResponse = self.call(CHECKPOINT, request).await?;
             list.sources.extend(saved.source_offsets.keys().cloned());
             records.extend(saved.found.then_some(Record::Checkpoint { service, saved }));
         }
+
         for source in &list.sources {
             records.extend(self.of_source(source).await?);
         }
+
         for defined in &list.pipelines {
             let pipeline_id = defined.id.clone();
             let request = GetPipelineRequest { pipeline_id };
@@ -122,6 +129,7 @@ impl<'a> Reader<'a> {
             };
             records.extend(config.map(Record::Pipeline));
         }
+
         Ok(records.into_iter().map(|record| (record.to_string(), record)).collect())
     }
 

@@ -46,6 +46,7 @@ impl Manifests {
                 all.add_text(&read_text(&file)?).context(file.display())?;
             }
         }
+
         if all.pipelines.is_empty() {
             let is_shallow = !recursive && paths.iter().any(|path| path.is_dir());
             let cure = is_shallow.then_some("; -R also reads subdirectories");
@@ -90,16 +91,19 @@ impl Manifests {
                 "duplicate field {field:?}: begin each item of a list with \"- \", and each document with a line of ---"
             )));
         }
+
         // The README of Conveyor's operator has the earlier names, such as EtlPipeline.
         let lower = kind.to_lowercase();
         let is = |name: &str| lower.trim_start_matches("etl").eq_ignore_ascii_case(name);
         // Other projects have a kind Pipeline too.
         let is_ours = version.is_empty() || version.to_lowercase().starts_with("conveyor");
+
         if is("List") || (is_ours && is("PipelineList")) {
             let implied = if is("List") { "" } else { "Pipeline" };
             let mut items = (1..).zip(top.get("items").items("items")?);
             return items.try_for_each(|(nth, resource)| self.add(resource, implied).context(format!("item {nth}")));
         }
+
         let name = if !is_ours {
             format!("{kind} ({version})")
         } else if is("Pipeline") {
@@ -121,6 +125,7 @@ impl Manifests {
         if let Some(given) = namespace.filter(|namespace| id != format!("{namespace}/{}", config.name)) {
             return Err(Failure::new(format!("pipeline {id} is not in the namespace {given} of --namespace")));
         }
+
         match self.pipelines.get(&id) {
             Some(first) if *first != config => {
                 Err(Failure::new(format!("pipeline {id} is defined twice, with differences")))
@@ -159,9 +164,11 @@ fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let mut entries = entries.context(format!("cannot read {}", path.display()))?;
     entries.sort_by_key(fs::DirEntry::file_name);
+
     let mut found = Vec::new();
     for entry in entries {
         let name = entry.file_name().to_string_lossy().to_lowercase();

@@ -31,6 +31,7 @@ pub(super) fn warnings(config: &PipelineConfig) -> Vec<String> {
             "Kubernetes would refuse the {what} {text:?}: use at most {rule}, with a letter or digit at each end"
         ));
     };
+
     let services = config.stages.iter().map(|stage| &stage.name);
     for full in [&config.id].into_iter().chain(services) {
         let (namespace, name) = full.split_once('/').unzip();
@@ -42,6 +43,7 @@ pub(super) fn warnings(config: &PipelineConfig) -> Vec<String> {
             warn("name", name, "253 of a-z, 0-9, '-' and '.'");
         }
     }
+
     for (key, value) in &config.metadata {
         if !is_label(key, value) {
             let rule = "63 letters, digits, '-', '_' and '.' on each side";

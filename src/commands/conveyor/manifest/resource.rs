@@ -92,6 +92,7 @@ impl<'a> Resource<'a> {
                 "unknown field {field:?} {place}, which has {known}: check its spelling and indentation {cure}"
             )))
         };
+
         let check = |fields: &Fields<'_>, place, known: &[&str], ignored: &[&str]| {
             if let Some(field) = fields.repeated.filter(|key| known.contains(key)) {
                 return Err(Failure::new(format!(
@@ -101,12 +102,14 @@ impl<'a> Resource<'a> {
             let field = fields.values.keys().find(|key| !known.contains(key) && !ignored.contains(key));
             field.map_or(Ok(()), |field| unknown(field, place, known))
         };
+
         let known = ["apiVersion", "kind", "metadata", "spec"];
         check(&self.top, "at the top level", &known, &["status"])?;
         let known = ["name", "namespace", "labels"];
         check(&self.metadata, "in metadata", &known, OTHER_METADATA)?;
         let known = ["source", "steps", "sink", "enabled", "dlq"];
         check(&self.spec, "in spec", &known, &[])?;
+
         // Nothing in `dlq` affects routes, unless it belongs to `spec`.
         let misplaced = self.dlq.values.keys().find(|key| strsim::osa_distance(key, "steps") <= 1);
         misplaced.map_or(Ok(()), |field| unknown(field, "in spec.dlq", &DLQ))
@@ -118,6 +121,7 @@ impl<'a> Resource<'a> {
         let spec = &self.spec;
         let unknown = self.dlq.values.keys().filter(|key| !DLQ.contains(key));
         let mut all = Vec::from_iter(unknown.map(|key| format!("unknown field {key:?} in spec.dlq")));
+
         if is_on(self.dlq.get("enabled"), "").is_ok_and(|on| !on) && !spec.values.contains_key("enabled") {
             all.push("enabled is indented below dlq, so the pipeline itself is enabled".to_owned());
         }
@@ -128,6 +132,7 @@ impl<'a> Resource<'a> {
                 }),
             );
         }
+
         let names = [metadata.get("name"), metadata.get("namespace"), spec.get("source"), spec.get("sink")];
         let steps = spec.get("steps").items("").unwrap_or_default();
         for node in names.into_iter().chain(steps).chain(self.labels.values.values().copied()) {
@@ -148,6 +153,7 @@ impl<'a> Resource<'a> {
         let sink = required(spec.get("sink"), "spec.sink")?;
         let steps = spec.get("steps").items("spec.steps")?.iter();
         let steps = steps.map(|step| required(step, "an item of spec.steps")).collect::<Result<Vec<_>, _>>()?;
+
         let stage = |suffix: &str, kind: StageType, service: String| Stage {
             id: format!("{name}-{suffix}"),
             name: service.clone(),
@@ -160,6 +166,7 @@ impl<'a> Resource<'a> {
             parallelism: 1,
             ..Stage::default()
         };
+
         let mut stages = vec![stage("source", StageType::Source, source)];
         for (nth, step) in steps.into_iter().enumerate() {
             stages.push(stage(&format!("transform-{nth}"), StageType::Transform, step));
@@ -170,12 +177,14 @@ impl<'a> Resource<'a> {
             to_stage: to.id.clone(),
             condition: None,
         });
+
         let named = metadata.get("namespace").text("metadata.namespace")?;
         let namespace = if named.is_empty() { namespace } else { named };
         let labels = self.labels.values.iter().map(|(&key, value)| {
             let value = value.text(&format!("the label {key:?}"))?;
             Ok((key.to_owned(), value.to_owned()))
         });
+
         Ok(PipelineConfig {
             id: format!("{namespace}/{name}"),
             name,

@@ -41,6 +41,7 @@ fn other_forms_of_a_manifest_give_the_same_pipeline() {
         "spec": {"source": "kafka", "steps": ["mask"], "sink": "archive", "dlq": null}}"#;
     let source = "apiVersion: conveyor.router/v1\nkind: Source\nspec:\n  grpc: {endpoint: a}\n";
     let foreign = "apiVersion: tekton.dev/v1\nkind: Pipeline\nspec:\n  source: {git: a}\n";
+
     for text in [
         format!("---\n# A comment.\n---\n{ORDERS}---\n"),
         format!("{source}---\n\u{feff}{ORDERS}...\n---\n{foreign}"),
@@ -61,6 +62,7 @@ fn other_forms_of_a_manifest_give_the_same_pipeline() {
     ] {
         assert_eq!(only(&text), only(ORDERS), "{text}");
     }
+
     for off in ["false", "no", "Off", "\"false\""] {
         assert!(!only(&format!("{ORDERS}  enabled: {off}\n")).enabled);
     }
@@ -81,6 +83,7 @@ items:
 - {<<: *first, metadata: {<<: *names, name: d}, spec: {sink: lake, <<: *a}}
 ";
     let all = read(text).expect("valid").pipelines;
+
     let stages = |id: &str| Vec::from_iter(all[id].stages.iter().map(|stage| &*stage.name));
     assert_eq!(stages("shop/b"), ["read", "mask", "lake"]);
     assert_eq!(stages("shop/c"), ["tail", "mask", "lake"]);
@@ -160,6 +163,7 @@ fn directories_are_read_without_hidden_and_other_files() {
     for name in ["._orders.yaml", "README.md"] {
         fs::write(below.join(name), "[").expect("written");
     }
+
     let read = |recursive| Manifests::read(&[dir.path().into()], recursive, Some("shop".into()));
     let why = read(false).err().expect("no pipeline").to_string();
     assert!(why.contains("-R"), "{why}");

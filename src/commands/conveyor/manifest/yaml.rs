@@ -43,6 +43,7 @@ fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
     let at = error.location().map(|at| at.line().saturating_sub(1));
     let line = at.and_then(|at| text.lines().nth(at)).unwrap_or_default();
     let indentation = &line[..line.len() - line.trim_start().len()];
+
     let cure = if indentation.contains('\t') {
         "(the line has a tab: indent with spaces)".to_owned()
     } else if text.lines().any(|line| line.starts_with("```")) {
@@ -78,12 +79,14 @@ impl<'a> Fields<'a> {
         let Node::Map(entries) = node else {
             return matches!(node, Node::Null).then_some(all);
         };
+
         for (key, value) in entries {
             if key != "<<" {
                 all.values.insert(key, value);
                 all.repeated = all.repeated.or((!own.insert(&**key)).then_some(key));
                 continue;
             }
+
             let merged = match value {
                 Node::List(items) => items,
                 Node::Null => return None,

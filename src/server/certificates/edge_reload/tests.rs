@@ -149,6 +149,7 @@ impl Site {
             issuer.leaf(&["a.test"]).valid(NOW_S + 1, 2 * NOW_S).issue(),
         ];
         let clients = [&issuer, &issuer, &next_key, &retired, &added].map(issue);
+
         let of_roots = root.list(&[]) + &retired.list(&[]) + &added.list(&[]);
         let lists = [
             issuer.list(&[]),
@@ -158,6 +159,7 @@ impl Site {
         ];
         let lists = lists.map(|list| list + &of_roots);
         let cas: [&[&TestCa]; 4] = [&[&root], &[&root, &retired], &[&added, &root], &[&added]];
+
         Self {
             certificates: certificates.each_ref().map(Leaf::certificate),
             clients: clients.each_ref().map(Leaf::certificate),
@@ -232,12 +234,14 @@ impl Edge {
         let Ok(decision) = decision else {
             return;
         };
+
         self.seen.push(files.list);
         let is_whole = is_usable && self.expect_usable(files, may_stay);
         if !is_usable {
             self.admitted.retain(|client| files.cas.covers(*client) && !files.list.names(*client));
         }
         self.identity = decision.identity;
+
         assert_eq!(decision.kept.is_none(), is_whole, "{context}");
         assert!(presents(&self.identity, &site.certificates[self.cert as usize]), "{context}");
         assert_eq!(site.admitted(&self.identity), self.admitted, "{context}");
@@ -252,12 +256,14 @@ impl Edge {
         if !keeps_cert {
             self.cert = files.cert;
         }
+
         let fits_chain = |list: List| list.is_of_next_key() == (self.cert == Cert::OfNextKey);
         let keeps_list =
             files.peers != Peers::Accept && files.cas != Cas::Added && fits_chain(self.list) && !fits_chain(files.list);
         if !keeps_list {
             self.list = files.list;
         }
+
         let is_whole = !keeps_cert && !keeps_list;
         if is_whole {
             self.seen = vec![files.list];
@@ -344,6 +350,7 @@ fn during_a_move_the_clusters_own_cas_and_lists_keep_to_the_same_rules() {
         let lists: String = cas.iter().map(|ca| ca.list(revoked)).collect();
         Some(EdgeIdentity::from_pem(&pem, &leaf.cert, &leaf.key, &lists).expect("an identity"))
     };
+
     for cas in [None, Some(company.bundle())] {
         let first = own(&[&kept, &removed], &[clients[0].serial]);
         let mut edge = edge_identity(first, cas.clone(), Some(issue(&company).certificate())).expect("usable");
@@ -352,6 +359,7 @@ fn during_a_move_the_clusters_own_cas_and_lists_keep_to_the_same_rules() {
             let admitted = clients.each_ref().map(|client| admits(&edge, client));
             assert_eq!(admitted, [false, false, true, false, false]);
         }
+
         for _ in 0..2 {
             edge = offer_unusable(&edge, own(&[&added], &[]), cas.clone()).expect("partly taken").identity;
             assert!(clients.iter().all(|client| !admits(&edge, client)));
@@ -405,6 +413,7 @@ fn a_root_in_place_of_its_intermediate_shuts_out_what_is_revoked_between_them() 
         leaf.cert += &middle.pem;
         leaf
     });
+
     let revoked = &[middle.serial][..];
     for (before, after) in [(&[][..], &[][..]), (&[], revoked), (revoked, revoked)] {
         let edge = EdgeIdentity::from_company(own.certificate(), bundle(&[&issuer], &lists(before)));

@@ -37,6 +37,7 @@ fn five_variables_are_all_that_a_pod_needs() {
             (3, "conveyor-raft-2.peers.shop.svc:50052"),
         ]
     );
+
     let own = "conveyor-raft-1.peers.shop.svc";
     assert_eq!(config.peers.advertise, Some(format!("{own}:50052")));
     assert_eq!(config.edge.advertise, Some(format!("{own}:50051")));
@@ -44,6 +45,7 @@ fn five_variables_are_all_that_a_pod_needs() {
     assert_eq!(config.node.data_dir.to_str(), Some("/var/lib/conveyor-raft/data"));
     assert_eq!(config.peers.key, Some("/run/certs/peer.key".into()));
     assert_eq!(config.metrics.listen.as_deref(), Some("0.0.0.0:9090"));
+
     assert_eq!(origin(&origins, "node", "id"), "POD_NAME");
     assert!(origin(&origins, "peers", "list").contains("REPLICAS"));
     assert!(origin(&origins, "edge", "advertise").contains("HEADLESS_SERVICE"));
@@ -78,6 +80,7 @@ fn what_is_set_otherwise_stays() {
         ("CONVEYOR_RAFT__NODE__DATA_DIR", "/data"),
     ]);
     let (config, origins) = from(&variables).expect("settings");
+
     let own = "conveyor-raft-0.peers.shop.svc:7000".to_owned();
     assert_eq!(config.peers.list[0].addr, own, "all listen at one port");
     assert_eq!(config.peers.advertise, Some(own));
@@ -85,11 +88,13 @@ fn what_is_set_otherwise_stays() {
     assert_eq!(config.peers.key, Some("/elsewhere/key".into()));
     assert_eq!(config.node.data_dir.to_str(), Some("/data"));
     assert_eq!(origin(&origins, "node", "data_dir"), "CONVEYOR_RAFT__NODE__DATA_DIR");
+
     // The pod's variables are only used by default if neither node nor peers are set.
     let mut named = pod("conveyor-raft-0");
     named.push(("CONVEYOR_RAFT__NODE__ID", "7"));
     let refused = from(&named).expect_err("no peers");
     assert!(refused.contains("data_dir"), "{refused}");
+
     let mut other = pod("conveyor-raft-0");
     other.push(("CONVEYOR_RAFT__PEERS__FROM", "consul"));
     let refused = from(&other).expect_err("no such word");
@@ -106,12 +111,14 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
         variables.push(("CONVEYOR_RAFT__PEERS__FROM", "kubernetes"));
         from(&variables).map(drop).expect_err("refused")
     };
+
     for (name, _) in pod("") {
         for value in [None, Some("")] {
             let why = changed(name, value);
             assert!(why.contains(&format!("needs the variable {name};")), "{why}");
         }
     }
+
     for (name, wrong) in [
         ("POD_NAME", "conveyor-raft"),
         ("POD_NAME", "conveyor-raft-"),
@@ -134,6 +141,7 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
         let why = changed(name, Some(wrong));
         assert!(why.contains(&format!("{name} is {wrong:?}")), "{why}");
     }
+
     let alone = changed("REPLICAS", Some("1"));
     assert!(alone.contains("single = true"), "{alone}");
     let mut single = pod("conveyor-raft-0");
@@ -145,6 +153,7 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
     ]);
     let (config, _) = from(&single).expect("the word was said");
     assert!(config.peers.single && config.peers.list.is_empty());
+
     single.retain(|(name, _)| *name != "POD_NAME");
     single.push(("POD_NAME", "conveyor-raft-1"));
     let (later, _) = from(&single).expect("a later pod");
