@@ -63,7 +63,7 @@ spec:
             failureThreshold: 120
       containers:
         - name: drain
-          image: conveyor-raft:0.1.12
+          image: conveyor-raft:0.1.13
           command: [sleep, infinity]
           env:
             - name: CONVEYOR_RAFT_ENDPOINT
