@@ -4,7 +4,7 @@ use super::message::{AppendAck, AppendEntries, AppendStatus, Heartbeat, Heartbea
 use super::peer::Peer;
 use super::stretch::StretchCause;
 use super::transfer::Transfer;
-use super::window::{Backlogged, Inflight};
+use super::window::Inflight;
 use super::{AppendSource, Output, RaftCore, RaftRole};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
 
@@ -120,16 +120,6 @@ impl RaftCore {
             0 => 0,
             speed => self.settings.allowance(Micros::MAX - speed),
         }
-    }
-
-    /// The age of the newest heartbeat that a quorum has answered. That is the quorum's present round trip, and up to
-    /// one interval of heartbeats.
-    pub(crate) fn quorum_round_trip(&self, now: Micros) -> Micros {
-        now.saturating_sub(self.quorum_value(now, |peer| peer.latency.heartbeat_sent))
-    }
-
-    pub(crate) fn set_backlogged(&mut self, backlogged: Backlogged) {
-        self.backlogged = backlogged;
     }
 
     /// The highest index that a follower which answers has applied.
@@ -289,7 +279,6 @@ impl RaftCore {
         let start = self.log.snapshot();
         // `conflict` is the last entry at which the logs may match. Before our start, it needs a snapshot.
         let lacks_start = ack.conflict.index < start.index || ack.conflict.term < start.term;
-        let has_backlog = now < self.backlogged.until;
 
         let Some(peer) = self.replying_peer(now, from, ack.term, ack.incarnation, out) else {
             return;
@@ -313,9 +302,6 @@ impl RaftCore {
                 peer.matched_late(ack.seq, ack.match_index);
             }
             return;
-        }
-        if has_backlog {
-            peer.window.restart_timeout(now);
         }
 
         peer.last_contact = now;
@@ -391,10 +377,7 @@ impl RaftCore {
 
         let append =
             AppendEntries { term, epoch, seq, prev: LogId::new(prev_term, prev_index), commit, sent_at: now, count: 0 };
-        let mut max_bytes = room.min(self.settings.max_append_bytes);
-        if now < self.backlogged.until {
-            max_bytes = max_bytes.min(self.backlogged.append_bytes);
-        }
+        let max_bytes = room.min(self.settings.max_append_bytes);
         let last = if peer.empty_since.is_some() { prev_index } else { last };
         out.push(Output::Replicate { to: member.node, append, last, max_bytes });
     }

@@ -150,7 +150,6 @@ use repair::Repair;
 use snapshots::Snapshots;
 use stretch::Stretch;
 use transfer::Transfer;
-pub(crate) use window::Backlogged;
 
 /// The role of a node (section 5.1; pre-candidate: thesis, section 9.6).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -277,7 +276,6 @@ pub struct RaftCore {
     stall_reported_at: Micros,
     /// The log has no room for an entry that the core itself appends, so the core appends none and wins no election.
     lacks_reserve: bool,
-    backlogged: Backlogged,
     /// The log cannot take the commands of clients, so this replica accepts no transfer of leadership.
     out_of_room: bool,
     /// The state machine stopped at this entry. It is never cleared, and the replica still votes and stores entries.
@@ -343,7 +341,6 @@ impl RaftCore {
             disk_stalls: false,
             stall_reported_at: 0,
             lacks_reserve: false,
-            backlogged: Backlogged::default(),
             out_of_room: false,
             quarantined: None,
             features: FEATURES,

@@ -38,17 +38,6 @@ pub(super) struct Inflight {
     pub(super) sent_at: Micros,
 }
 
-/// How a leader replicates while it has a lasting backlog of commands.
-///
-/// Appends then do not time out while their peer answers earlier ones. Each probe would let the link run dry, and be
-/// followed by one long append during which nothing is committed.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Backlogged {
-    /// The most bytes of an append, unless it has a single entry.
-    pub(crate) append_bytes: usize,
-    pub(crate) until: Micros,
-}
-
 /// The pending appends to one peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Window {
@@ -62,8 +51,6 @@ pub(super) struct Window {
     least_answer_time: Option<Micros>,
     /// The last append could not hold all new entries.
     cut: bool,
-    /// The timeout of the pending appends runs from this time, if they were sent before.
-    awaited_from: Micros,
 }
 
 impl Window {
@@ -138,11 +125,6 @@ impl Window {
         true
     }
 
-    /// Lets the timeout of the pending appends begin anew.
-    pub(super) fn restart_timeout(&mut self, now: Micros) {
-        self.awaited_from = now;
-    }
-
     /// Whether an append up to `seq` is pending.
     pub(super) fn awaits(&self, seq: u64) -> bool {
         self.appends.front().is_some_and(|oldest| oldest.seq <= seq)
@@ -184,9 +166,9 @@ impl Window {
         self.late
     }
 
-    /// When the timeout of the oldest pending append began.
+    /// When the oldest pending append was sent.
     pub(super) fn unanswered_since(&self) -> Option<Micros> {
-        self.appends.front().map(|oldest| oldest.sent_at.max(self.awaited_from))
+        self.appends.front().map(|oldest| oldest.sent_at)
     }
 
     /// Pending appends, oldest first.

@@ -426,7 +426,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             },
             Output::Commit { index } => {
                 self.context.set_commit(index);
-                self.proposals.committed(&self.context, &mut self.core, now, index);
+                self.proposals.committed(&self.context, &mut self.health.slow_commits, now, index);
             }
             Output::ReadReady { id, index } => {
                 self.health.progress.note_commit(index);

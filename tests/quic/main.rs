@@ -9,8 +9,6 @@ mod distant;
 mod extensions;
 mod floods;
 mod forward;
-#[cfg(feature = "grpc")]
-mod full_links;
 #[path = "../common/heap.rs"]
 mod heap;
 mod identity;

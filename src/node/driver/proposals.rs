@@ -1,7 +1,6 @@
 //! Proposals from the inbox into the log: which are appended, which wait and which are refused.
 
 pub(super) mod admission;
-mod backlog;
 pub(super) mod decoding;
 mod forwarding;
 mod ordering_labels;
@@ -12,11 +11,12 @@ use std::collections::VecDeque;
 
 use super::{Cause, Driver, Now};
 use crate::config::Budgets;
-use crate::core::{Input, RaftCore};
+use crate::core::Input;
 use crate::error::{LeaderLimit, ProposeError};
 use crate::in_use::Used;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
+use crate::node::health::SlowCommits;
 use crate::node::proposal::envelope::is_large;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
@@ -24,14 +24,13 @@ use crate::node::status::leader_hint;
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
-use backlog::{Backlog, Commit, InLog};
 use decoding::Decoding;
 use ordering_labels::Labels;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
 pub(super) struct Proposals {
-    /// Proposals that wait for room in the log, for commits, for the state machine, or for the end of a transfer.
+    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
     pub(super) queued: VecDeque<PendingProposal>,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
@@ -41,7 +40,6 @@ pub(super) struct Proposals {
     /// The longest queue of proposals since the metrics were updated.
     pub(super) most_queued: usize,
     pub(super) admission: Admission,
-    backlog: Backlog,
     decoding: Decoding,
     peer_streams: PeerStreams,
     labels: Labels,
@@ -50,27 +48,15 @@ pub(super) struct Proposals {
     /// Own proposals that are not committed.
     pub(super) uncommitted: VecDeque<Uncommitted>,
     pub(super) uncommitted_bytes: usize,
-    /// The bytes of all batches that were committed while this node led in this term.
-    committed_bytes: u64,
     pub(super) traces: Traces,
 }
 
 /// Proposals that were appended together.
 pub(super) struct Uncommitted {
-    first: LogIndex,
     pub(super) last: LogIndex,
     pub(super) bytes: usize,
     /// When they were appended, monotonic time.
     appended: Micros,
-    /// The latest of their deadlines.
-    deadline: Micros,
-}
-
-impl Uncommitted {
-    /// An estimate of its bytes up to `commit`, which is before its last entry.
-    fn bytes_through(&self, commit: LogIndex) -> u64 {
-        self.bytes as u64 * (commit + 1).saturating_sub(self.first) / (self.last + 1 - self.first)
-    }
 }
 
 impl Proposals {
@@ -82,14 +68,12 @@ impl Proposals {
             queue_bytes_limit: budgets.uncommitted_bytes,
             most_queued: 0,
             admission: Admission::default(),
-            backlog: Backlog::default(),
             decoding: Decoding::new(),
             peer_streams: PeerStreams::default(),
             labels: Labels::default(),
             leader_applied: LogId::default(),
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
-            committed_bytes: 0,
             traces: Traces::default(),
         }
     }
@@ -103,14 +87,12 @@ impl Proposals {
             queue_bytes_limit: _,
             most_queued: _,
             admission: _,
-            backlog: _,
             decoding,
             peer_streams,
             labels,
             leader_applied: _,
             uncommitted,
             uncommitted_bytes,
-            committed_bytes: _,
             traces,
         } = self;
         let sequences = peer_streams.held();
@@ -166,7 +148,6 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                self.backlog.note_expired(now);
                 proposal.answer(Err(if disk_stalls {
                     LeaderLimit::STALLED_DISK.used_up()
                 } else {
@@ -180,7 +161,6 @@ impl Proposals {
     fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
         let batch = self.uncommitted.pop_front_if(|batch| batch.last <= commit)?;
         self.uncommitted_bytes -= batch.bytes;
-        self.committed_bytes += batch.bytes as u64;
         Some(batch.appended)
     }
 
@@ -188,80 +168,14 @@ impl Proposals {
     pub(super) fn forget_uncommitted(&mut self) {
         self.uncommitted.clear();
         self.uncommitted_bytes = 0;
-        self.committed_bytes = 0;
-        self.backlog = Backlog::default();
     }
 
-    pub(super) fn committed(&mut self, context: &NodeContext, core: &mut RaftCore, now: Now, index: LogIndex) {
+    pub(super) fn committed(&mut self, context: &NodeContext, slow: &mut SlowCommits, now: Now, index: LogIndex) {
         self.traces.committed(&context.pending, index);
-        if self.uncommitted.is_empty() {
-            return;
-        }
-
         while let Some(appended) = self.pop_committed(index) {
             let took = now.mono.saturating_sub(appended);
             context.metrics.commits.record(took as f64 / 1e6);
-        }
-
-        if self.backlog.note_commit(now.mono) {
-            self.measure_backlog(now.mono, core, index);
-        }
-    }
-
-    #[cold]
-    fn measure_backlog(&mut self, now: Micros, core: &mut RaftCore, index: LogIndex) {
-        let oldest = self.uncommitted.front();
-        let committed_part = oldest.map_or(0, |batch| batch.bytes_through(index));
-        let commit = Commit {
-            total_bytes: self.committed_bytes + committed_part,
-            left_in_log: self.uncommitted_bytes as u64 - committed_part,
-            waited: oldest.map_or(0, |batch| now.saturating_sub(batch.appended)),
-            round_trip: core.quorum_round_trip(now),
-        };
-
-        let in_log =
-            self.uncommitted.iter().map(|batch| (batch.bytes as u64 - batch.bytes_through(index), batch.deadline));
-        let queued = self.queued.iter().map(|proposal| (proposal.frame_len() as u64, proposal.deadline));
-        if let Some(backlogged) = self.backlog.measure(now, commit, in_log.chain(queued)) {
-            core.set_backlogged(backlogged);
-        }
-    }
-
-    fn in_log(&self, core: &RaftCore) -> InLog {
-        let commit = core.commit();
-        let committed_part = self.uncommitted.front().map_or(0, |batch| batch.bytes_through(commit));
-        InLog { entries: core.last().index - commit, bytes: self.uncommitted_bytes as u64 - committed_part }
-    }
-
-    /// Deals with the queued commands that would be late, and returns how many of the others may be appended.
-    fn admit_queued(&mut self, now: Micros, core: &RaftCore, unapplied: u64, disk_stalls: bool) -> usize {
-        let in_log = self.in_log(core);
-        let reason = if disk_stalls { LeaderLimit::STALLED_DISK } else { LeaderLimit::UNCOMMITTED };
-        let front = self.backlog.check_late(now, in_log, reason, &mut self.queued);
-        if front.is_some() {
-            self.refuse_beyond_budget(now, unapplied, reason);
-        }
-        self.admission.check_late(now, unapplied, &mut self.queued);
-
-        let by_commits = self.backlog.admitted(now, in_log, &self.queued).max(front.unwrap_or(0));
-        let admitted = self.admission.admitted(now, unapplied, self.queued.iter().take(by_commits));
-        if admitted == by_commits && admitted < self.queued.len() {
-            self.backlog.note_held(now);
-        }
-        admitted
-    }
-
-    /// Counts the commands that wait only for commits against the budget for uncommitted bytes, so that they do not
-    /// pile up in memory. Large commands have their own limit in [`queue`](Self::queue).
-    fn refuse_beyond_budget(&mut self, now: Micros, unapplied: u64, reason: LeaderLimit) {
-        let waiting = self.admission.admitted(now, unapplied, self.queued.iter());
-        let fitting = self.fitting(waiting, self.queue_bytes_limit.saturating_sub(self.uncommitted_bytes));
-        if fitting == waiting || self.queued.range(..=fitting).any(|proposal| is_large(&proposal.payload)) {
-            return;
-        }
-
-        for proposal in self.queued.drain(fitting..) {
-            proposal.answer(Err(reason.used_up()));
+            slow.note_commit(took);
         }
     }
 
@@ -279,7 +193,6 @@ impl Proposals {
         context.metrics.batches.record(count as f64);
 
         let mut bytes = 0;
-        let mut deadline = 0;
         let mut index = first;
         let traces = &mut self.traces;
         let appended = proposals.drain(..).map(|mut proposal| {
@@ -289,13 +202,12 @@ impl Proposals {
             }
             index += 1;
             bytes += proposal.frame_len();
-            deadline = proposal.deadline.max(deadline);
             entries.push(NewEntry { kind: proposal.kind, time_us, payload: std::mem::take(&mut proposal.payload) });
             proposal
         });
         context.pending.add(appended);
 
-        self.uncommitted.push_back(Uncommitted { first, last: first + count - 1, bytes, appended: now.mono, deadline });
+        self.uncommitted.push_back(Uncommitted { last: first + count - 1, bytes, appended: now.mono });
         self.uncommitted_bytes += bytes;
     }
 }
@@ -313,7 +225,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.proposals.admission.set_hold(holds, applied);
     }
 
-    /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for earlier entries.
+    /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
     fn route_proposals(&mut self, now: Now, applied: LogIndex, proposals: &mut Vec<PendingProposal>) -> bool {
         if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
@@ -339,8 +251,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         // While nothing is queued and all is admitted, the proposals need not pass through the queue.
         let unapplied = self.core.last().index.saturating_sub(applied);
-        if !self.proposals.backlog.is_limited(now.mono)
-            && self.proposals.queued.is_empty()
+        if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
             && self.proposals.admission.admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
         {
@@ -350,7 +261,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         // One more than the admitted is tried, which tells whether room or admission holds the rest back.
         self.proposals.queue_all(proposals);
-        let admitted = self.proposals.admit_queued(now.mono, &self.core, unapplied, self.health.disk.stalls());
+        self.proposals.admission.check_late(now.mono, unapplied, &mut self.proposals.queued);
+        let admitted = self.proposals.admission.admitted(now.mono, unapplied, self.proposals.queued.iter());
         let fitting = self.proposals.fitting(admitted + 1, self.room());
         proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
@@ -437,8 +349,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             for large in proposals.extract_if(.., |proposal| is_large(&proposal.payload)) {
                 large.answer(Err(self.large_command_refusal()));
             }
-        } else if has_large {
-            self.proposals.backlog.note_large(now.mono);
         }
 
         let overtaking = |proposal: &mut PendingProposal| !proposal.may_append();

@@ -15,6 +15,7 @@ mod pause;
 mod progress;
 mod repeated_query;
 mod room;
+mod slow_commits;
 mod slow_syncs;
 mod slowness;
 mod subject;
@@ -31,6 +32,7 @@ use progress::Progress;
 pub(super) use repeated_query::RepeatedQuery;
 use room::Room;
 pub(super) use room::{NO_ROOM, lacks_room, room_answer};
+pub(super) use slow_commits::SlowCommits;
 use slow_syncs::SlowSyncs;
 use slowness::Speed;
 use successors::Successors;
@@ -39,6 +41,7 @@ use successors::Successors;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     pub(super) disk: Disk,
+    pub(super) slow_commits: SlowCommits,
     pub(super) slow_syncs: SlowSyncs,
     pub(super) room: Room,
     pub(super) speed: Speed,

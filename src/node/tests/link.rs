@@ -1,4 +1,4 @@
-//! The way to one of the drivers in virtual time, with a delay and a rate.
+//! The way to one of the drivers in virtual time, with a rate.
 
 use std::collections::VecDeque;
 
@@ -6,34 +6,32 @@ use crate::core::Message;
 use crate::network::NetworkEvent;
 use crate::types::Micros;
 
-/// Appends take turns on the link. Other events have their own connections, and are only delayed.
-#[derive(Default)]
+/// Appends take turns on the link. Other events have their own connections, and do not wait.
 pub(super) struct Link {
-    pub(super) delay: Micros,
     /// Bytes a second.
-    pub(super) rate: u64,
-    /// When the last append will have left.
-    free_at: Micros,
+    rate: u64,
+    /// The appends that are under way, with the time at which each arrives.
     appends: VecDeque<(Micros, NetworkEvent)>,
-    others: VecDeque<(Micros, NetworkEvent)>,
 }
 
 impl Link {
+    pub(super) fn new(rate: u64) -> Self {
+        Self { rate, appends: VecDeque::new() }
+    }
+
     /// Replaces the events that were sent by those that have arrived.
     pub(super) fn carry(&mut self, now: Micros, events: &mut Vec<NetworkEvent>) {
-        for event in events.drain(..) {
+        for event in std::mem::take(events) {
             if let NetworkEvent::Message { message: Message::Append(_), entries, .. } = &event {
-                self.free_at = self.free_at.max(now) + entries.len() as u64 * 1_000_000 / self.rate;
-                self.appends.push_back((self.free_at + self.delay, event));
+                let free_at = self.appends.back().map_or(now, |(due, _)| now.max(*due));
+                self.appends.push_back((free_at + entries.len() as u64 * 1_000_000 / self.rate, event));
             } else {
-                self.others.push_back((now + self.delay, event));
+                events.push(event);
             }
         }
 
-        for queue in [&mut self.appends, &mut self.others] {
-            while let Some((_, event)) = queue.pop_front_if(|(due, _)| *due <= now) {
-                events.push(event);
-            }
+        while let Some((_, event)) = self.appends.pop_front_if(|(due, _)| *due <= now) {
+            events.push(event);
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) const LOSSY: LinkQuality = LinkQuality { lost_percent: 35, ..GOOD };
 const QUEUED: LinkQuality = LinkQuality { round_trip: 150 * MILLI, ..GOOD };
 
 /// The lines since the last call that have one of the texts.
-fn take(logged: &Logged, texts: &[&str]) -> Vec<String> {
+pub(super) fn take(logged: &Logged, texts: &[&str]) -> Vec<String> {
     let mut lines = logged.take();
     lines.retain(|line| texts.iter().any(|text| line.contains(text)));
     lines
@@ -39,7 +39,7 @@ fn take(logged: &Logged, texts: &[&str]) -> Vec<String> {
 
 /// Asserts that there is one line for each list of parts, which has them all.
 #[track_caller]
-fn assert_lines(lines: &[String], expected: &[&[&str]]) {
+pub(super) fn assert_lines(lines: &[String], expected: &[&[&str]]) {
     let fits = |(line, parts): (&String, &&[&str])| parts.iter().all(|part| line.contains(part));
     assert!(lines.len() == expected.len() && lines.iter().zip(expected).all(fits), "{expected:?}: {lines:#?}");
 }

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::passing::{Bottleneck, CHECK_INTERVAL, Forecast, Passing};
+use super::passing::{Forecast, Passing};
 use crate::config::Budgets;
 use crate::node::apply::apply_time::Work;
 use crate::node::proposal::pending::PendingProposal;
@@ -23,6 +23,8 @@ const GROWTH: u64 = 8;
 const PERIOD: Micros = 250_000;
 /// Work of this length counts as one measurement for refusals.
 const EVIDENCE: Micros = 100_000;
+/// How often the commands that are held back are checked.
+const CHECK_INTERVAL: Micros = 20_000;
 /// At this rate, a sync of half a second has room for as many commands as the leader's queue.
 const COMMANDS_PER_SYNC_MS: u64 = 128;
 
@@ -128,8 +130,7 @@ impl Admission {
             return;
         };
         hold.next_check = now + CHECK_INTERVAL;
-        let cost = hold.costs[0].min(hold.costs[1]);
-        let forecast = Forecast { now, in_log: unapplied, cost, bottleneck: Bottleneck::Applying };
+        let forecast = Forecast { now, unapplied, cost: hold.costs[0].min(hold.costs[1]) };
         hold.passing.check(forecast, queued);
     }
 }

@@ -4,30 +4,22 @@
 //! * A command passes only commands that came with a longer deadline, and that have time to spare afterwards.
 //! * A few commands may pass even if no time is spare, since a queue that is filled to its deadlines never has any.
 //!   They use the margin that each queued command has for its commit.
-//! * While commits are the bottleneck, these few may go to the front even if they are late there too. A limited log
-//!   can be longer than the deadline of a heartbeat, which still renews its lease if it is applied late.
 //! * It passes none of its own [`Proposer`] or session.
-//! * At most half of the work has passed other work, so a patient caller waits about twice as long at most.
+//! * At most half of the applied entries have passed others, so a patient caller waits about twice as long at most.
 //! * Other commands never change their order. The command of `due` is never late, so it passes nothing.
-//!
-//! Work is counted in entries or in bytes, depending on the [`Bottleneck`].
 
 use std::collections::VecDeque;
 use std::num::NonZero;
 
 use hashbrown::HashMap;
 
-use crate::error::{LeaderLimit, ProposeError};
+use crate::error::ProposeError;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::types::{EntryKind, LogIndex, Micros};
 
-/// How often the commands that are held back are checked.
-pub(super) const CHECK_INTERVAL: Micros = 20_000;
-/// The least margin of a command while commits are the bottleneck. It is committed only with the rest of its append.
-pub(super) const COMMIT_MARGIN: Micros = 250_000;
-/// The tokens that a command pays for passing, per unit of its work. With two, at most half of the work has passed.
+/// The tokens that a command pays for passing. With two, at most half of the applied entries have passed others.
 const TOKENS_PER_PASS: u64 = 2;
 /// A queued command keeps a sixteenth of its time as a margin for the commit. The margin shrinks while it waits, so
 /// sixteen applied entries free the time for one more.
@@ -38,7 +30,7 @@ const BUSY_QUEUE_LENGTH: usize = 16;
 /// The work for which tokens and spare time are kept for proposers that are not busy.
 const RESERVED_WORK: Micros = 500_000;
 
-/// Two token buckets, which limit passing during one overload. Each unit of finished work adds a token to both.
+/// Two token buckets, which limit passing during one overload. Each applied entry adds a token to both.
 #[derive(Debug, Default)]
 pub(super) struct Passing {
     /// Every command that passes pays from here. A check starts with at most the price of twice the reserved work.
@@ -50,82 +42,30 @@ pub(super) struct Passing {
     needs_spare_time: bool,
 }
 
-/// What the queued commands wait for.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Bottleneck {
-    /// The state machine. Its work is counted in entries.
-    Applying,
-    /// The links or disks. Their work is counted in bytes.
-    Commits {
-        /// The limit that a refusal names.
-        reason: LeaderLimit,
-        /// A command with time for this much work keeps its place, whatever is queued before it.
-        spare_bytes: u64,
-    },
-}
-
 /// When queued commands will be applied.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Forecast {
     pub(super) now: Micros,
-    /// The work in the log, which comes before all queued commands.
-    pub(super) in_log: u64,
-    /// Microseconds for a unit of work.
+    /// The entries in the log that come before all queued commands.
+    pub(super) unapplied: u64,
+    /// Microseconds for an entry.
     pub(super) cost: f64,
-    pub(super) bottleneck: Bottleneck,
 }
 
 impl Forecast {
-    fn work(&self, command: &PendingProposal) -> u64 {
-        match self.bottleneck {
-            Bottleneck::Applying => 1,
-            Bottleneck::Commits { .. } => command.frame_len() as u64,
-        }
+    /// The time until a command is applied that is queued behind `before` others.
+    fn wait(&self, before: usize) -> Micros {
+        ((self.unapplied + before as u64 + 1) as f64 * self.cost) as Micros
     }
 
-    /// The time until a command is applied that is queued behind the work `before`.
-    fn wait(&self, before: u64, command: &PendingProposal) -> Micros {
-        ((self.in_log + before + self.work(command)) as f64 * self.cost) as Micros
-    }
-
-    /// Whether a command that is queued behind the work `before` will be answered in time.
-    pub(super) fn is_in_time(&self, before: u64, command: &PendingProposal) -> bool {
-        self.wait(before, command) <= self.limit(command)
-    }
-
-    /// Whether it is too early to judge a command as late.
-    fn can_wait(&self, command: &PendingProposal) -> bool {
-        match self.bottleneck {
-            Bottleneck::Applying => false,
-            Bottleneck::Commits { spare_bytes, .. } => Self { in_log: 0, ..*self }.is_in_time(spare_bytes, command),
-        }
-    }
-
-    /// How much work is done in `time`.
-    fn work_in(&self, time: Micros) -> u64 {
+    /// How many entries are applied in `time`.
+    fn entries(&self, time: Micros) -> u64 {
         (time as f64 / self.cost) as u64
     }
 
     /// How long a queued command may still wait. The rest is left for the commit.
     fn limit(&self, command: &PendingProposal) -> Micros {
-        let left = command.time_left(self.now);
-        let limit = left / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1);
-        match self.bottleneck {
-            Bottleneck::Applying => limit,
-            Bottleneck::Commits { .. } => limit.min(left.saturating_sub(COMMIT_MARGIN)),
-        }
-    }
-
-    /// The refusal of a command that would be late by `excess`.
-    fn refusal(&self, excess: Micros) -> ProposeError {
-        match self.bottleneck {
-            Bottleneck::Applying => ProposeError::Overloaded {
-                budget: "the time that the state machine has for commands",
-                // An odd delay tells a follower which limit this is; see `LeaderLimit`.
-                retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
-            },
-            Bottleneck::Commits { reason, .. } => reason.used_up(),
-        }
+        command.time_left(self.now) / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1)
     }
 }
 
@@ -155,18 +95,14 @@ struct Queued {
 }
 
 impl Passing {
-    pub(super) fn earn(&mut self, work: u64) {
-        self.tokens += work;
-        self.margin_tokens += work;
+    pub(super) fn earn(&mut self, applied_entries: u64) {
+        self.tokens += applied_entries;
+        self.margin_tokens += applied_entries;
     }
 
     /// Moves forward or refuses the commands that would be late, and moves the entries of sessions to the front.
-    /// Returns the length of the queue up to the last command that has passed all others.
-    pub(super) fn check(&mut self, forecast: Forecast, queued: &mut VecDeque<PendingProposal>) -> usize {
+    pub(super) fn check(&mut self, forecast: Forecast, queued: &mut VecDeque<PendingProposal>) {
         let mut in_time = Vec::with_capacity(queued.len());
-        // The work that is queued before each position.
-        let mut before = Vec::with_capacity(queued.len() + 1);
-        before.push(0);
         let mut late = Vec::new();
         for mut command in std::mem::take(queued) {
             if command.kind == EntryKind::System {
@@ -178,52 +114,47 @@ impl Passing {
             if command.patience.is_none() {
                 command.patience = NonZero::new(command.time_left(forecast.now));
                 if self.needs_spare_time {
-                    limit = limit.min(command.time_to_apply(forecast.now));
+                    limit = command.time_to_apply(forecast.now);
                 }
             }
 
-            let ahead = before[in_time.len()];
-            if forecast.wait(ahead, &command) <= limit || command.is_internal() || forecast.can_wait(&command) {
-                before.push(ahead + forecast.work(&command));
+            if forecast.wait(in_time.len()) <= limit || command.is_internal() {
                 in_time.push(command);
             } else {
                 late.push(Late { command, position: in_time.len(), limit, new_position: None });
             }
         }
-
         if !late.is_empty() {
-            self.find_positions(forecast, &in_time, &before, &mut late);
+            self.find_positions(forecast, &in_time, &mut late);
         }
-
         // The sort is stable, so commands of one group that get the same position keep their order.
         late.sort_by_key(|late| late.new_position);
         let mut in_time = in_time.into_iter();
         let mut taken = 0;
-        let mut front = 0;
         for late in late {
             if let Some(position) = late.new_position {
                 queued.extend(in_time.by_ref().take(position - taken));
                 queued.push_back(late.command);
                 taken = position;
-                if position == 0 {
-                    front = queued.len();
-                }
             } else {
-                let excess = forecast.wait(before[late.position], &late.command) - late.limit;
-                late.command.answer(Err(forecast.refusal(excess)));
+                let excess = forecast.wait(late.position) - late.limit;
+                late.command.answer(Err(ProposeError::Overloaded {
+                    budget: "the time that the state machine has for commands",
+                    // An odd delay tells a follower which limit this is; see `LeaderLimit`.
+                    retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
+                }));
             }
         }
         queued.extend(in_time);
-        front
     }
 
-    /// Gives each late command the first position that the rules allow, if there is one.
-    fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], before: &[u64], late: &mut [Late]) {
-        let reserve = forecast.work_in(RESERVED_WORK).max(1);
+    /// Gives each late command the first position that the rules allow, if it is in time there.
+    fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], late: &mut [Late]) {
+        let reserve = forecast.entries(RESERVED_WORK).max(1);
         self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
         self.margin_tokens = self.margin_tokens.min(reserve.saturating_mul(MARGIN_DIVISOR));
 
-        let spare = spare_work(forecast, in_time, before);
+        let spare = spare_entries(forecast, in_time);
         let mut urgent = UrgentCommands::default();
         let mut groups = Groups::default();
         for late in late.iter() {
@@ -241,8 +172,7 @@ impl Passing {
 
             let is_busy = groups.is_busy(&late.command);
             let reserved = if is_busy { reserve } else { 0 };
-            let work = forecast.work(&late.command);
-            if self.tokens / TOKENS_PER_PASS < reserved.saturating_add(work) {
+            if self.tokens / TOKENS_PER_PASS <= reserved {
                 continue;
             }
 
@@ -250,29 +180,27 @@ impl Passing {
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
             // Commands that have passed in this check count as if they were all at the front.
-            let is_in_time = |position: usize| forecast.wait(before[position] + passed, &late.command) <= limit;
-            let passes_all = allowed == 0 && late.position > 0;
-            let may_be_late = passes_all && matches!(forecast.bottleneck, Bottleneck::Commits { .. });
-            if !is_in_time(allowed) && !may_be_late {
+            let is_in_time = |position| forecast.wait(position + passed) <= limit;
+            if !is_in_time(allowed) {
                 continue;
             }
 
-            let needed = reserve.saturating_add(passed + work);
-            let mut position = allowed.max(spare.partition_point(|spare| *spare < needed));
+            let needed = reserve.saturating_add(passed as u64);
+            let mut position = allowed.max(spare.partition_point(|spare| *spare <= needed));
             if !is_in_time(position) {
-                if is_busy || self.margin_tokens < MARGIN_DIVISOR * work {
+                if is_busy || self.margin_tokens < MARGIN_DIVISOR {
                     self.needs_spare_time = true;
                     continue;
                 }
-                self.margin_tokens -= MARGIN_DIVISOR * work;
+                self.margin_tokens -= MARGIN_DIVISOR;
                 position = allowed;
             }
 
             debug_assert!(position < late.position);
             groups.close_before(&late.command, position);
             late.new_position = Some(position);
-            self.tokens -= TOKENS_PER_PASS * work;
-            passed += work;
+            self.tokens -= TOKENS_PER_PASS;
+            passed += 1;
         }
     }
 }
@@ -283,14 +211,14 @@ fn deadline_tolerance(time: Micros) -> Micros {
     time / 8
 }
 
-/// For each position, how much more work may be done before all commands from there on. The numbers never fall.
-fn spare_work(forecast: Forecast, commands: &[PendingProposal], before: &[u64]) -> Vec<u64> {
+/// For each position, how many more entries may be applied before all commands from there on. The numbers never fall.
+fn spare_entries(forecast: Forecast, commands: &[PendingProposal]) -> Vec<u64> {
     let mut least = u64::MAX;
     let mut spare = vec![0; commands.len()];
     for (position, command) in commands.iter().enumerate().rev() {
         let limit = forecast.limit(command);
-        let spare_time = limit.saturating_sub(forecast.wait(before[position], command));
-        least = least.min(forecast.work_in(spare_time));
+        let spare_time = limit.saturating_sub(forecast.wait(position));
+        least = least.min(forecast.entries(spare_time));
         spare[position] = least;
     }
     spare

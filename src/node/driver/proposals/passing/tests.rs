@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tokio::sync::oneshot;
 
-use super::{Bottleneck, Forecast, Passing};
+use super::{Forecast, Passing};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::{InSession, encode_with};
 use crate::node::proposal::pending::{PendingProposal, Reply};
@@ -60,8 +60,7 @@ impl Leader {
     }
 
     fn step(&mut self) {
-        let forecast =
-            Forecast { now: self.now, in_log: 0, cost: (COST - self.error) as f64, bottleneck: Bottleneck::Applying };
+        let forecast = Forecast { now: self.now, unapplied: 0, cost: (COST - self.error) as f64 };
         self.passing.check(forecast, &mut self.queued);
         for _ in 0..STEP {
             self.now += COST;

@@ -1,0 +1,82 @@
+//! A leader that keeps committing, but late, because its links or the disks carry less than the callers bring.
+//!
+//! The leader only warns. A command in the log is applied even after its caller has left, so a late heartbeat still
+//! renews its lease. A refusal that rests on a forecast would lose such commands, and others that would be in time.
+
+use super::subject::{Look, Subject, log_record};
+use crate::core::RaftCore;
+use crate::types::Micros;
+
+/// The wait from which on a sample is slow. Once the warning has begun, half of it is enough.
+const SLOW: Micros = 2_000_000;
+const SAMPLE_INTERVAL: Micros = 1_000_000;
+/// The slow samples in a row that begin the warning. A stall or a pause ends with only one.
+const SAMPLES: u32 = 3;
+
+#[derive(Clone, Copy, Debug)]
+struct Line {
+    is_slow: bool,
+    wait: Micros,
+}
+
+/// Decides when the log says that commits are late. Each second with a commit gives one sample.
+#[derive(Debug, Default)]
+pub(crate) struct SlowCommits {
+    /// How long the newest committed command has waited, unless a sample has taken that.
+    wait: Option<Micros>,
+    next_sample: Micros,
+    /// The newest samples in a row that were slow.
+    slow_samples: u32,
+    subject: Subject<Line>,
+}
+
+impl SlowCommits {
+    /// Notes the time from the append of a command to its commit.
+    #[inline]
+    pub(crate) fn note_commit(&mut self, wait: Micros) {
+        self.wait = Some(wait);
+    }
+
+    /// Takes a sample if one is due, and logs what is due.
+    pub(crate) fn check(&mut self, core: &RaftCore, now: Micros) {
+        if now < self.next_sample {
+            return;
+        }
+
+        self.next_sample = now + SAMPLE_INTERVAL;
+        if let Some(wait) = self.wait.take() {
+            self.judge(Look::of(core, now), wait);
+        }
+
+        let Some(record) = self.subject.take_due(now) else {
+            return;
+        };
+        let node = core.me().node;
+        let commit_ms = record.line.wait / 1000;
+        if record.line.is_slow {
+            log_record!(
+                warn,
+                module_path!(),
+                record,
+                [node, commit_ms],
+                "this leader commits late: a command waits {commit_ms} ms in the log, so its call may end as unknown. \
+                 The links or disks do not carry the load, so send less at once"
+            );
+        } else {
+            log_record!(info, module_path!(), record, [node, commit_ms], "this leader no longer commits late");
+        }
+    }
+
+    fn judge(&mut self, look: Look, wait: Micros) {
+        let was_slow = self.slow_samples >= SAMPLES;
+        let least = if was_slow { SLOW / 2 } else { SLOW };
+        self.slow_samples = if wait >= least { self.slow_samples.saturating_add(1) } else { 0 };
+
+        let is_slow = self.slow_samples >= SAMPLES;
+        if is_slow {
+            self.subject.fault(look, Line { is_slow, wait }, !was_slow);
+        } else if was_slow {
+            self.subject.change(look, Line { is_slow, wait });
+        }
+    }
+}
