@@ -179,7 +179,7 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
         fs::remove_dir_all(&begun).map_err(io_error(&begun))?;
     }
 
-    if !exists(&restored)? {
+    if !exists(&restored)? || restored.is_file() {
         return Ok(false);
     }
 
@@ -351,11 +351,16 @@ mod tests {
             let new = NewCluster { peer_address, ..NewCluster::new(ClusterId([2; 16]), 1) };
             saved.found(dir.path().join(name), &new).expect("founded");
         };
-        found("disk");
         let link = dir.path().join("data");
         std::os::unix::fs::symlink("disk", &link).expect("linked");
         let restored = link.join("restored");
 
+        fs::create_dir(dir.path().join("disk")).expect("made");
+        fs::write(&restored, "on Monday").expect("written");
+        assert!(!replace_blank(&link).expect("a new node leaves a file alone"));
+
+        fs::remove_dir_all(dir.path().join("disk")).expect("removed");
+        found("disk");
         fs::write(&restored, "on Monday").expect("written");
         assert!(!replace_blank(&link).expect("a file is left alone"));
 
