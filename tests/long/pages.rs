@@ -229,8 +229,8 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     assert!(called.contains("ok. 1 passed"), "{called}");
 
     let operations = blocks(OPERATIONS, "sh");
-    type_blocks(terminal, &operations[..2]);
-    terminal.repeat_until("kill $(jobs -p); wait", 0);
+    type_blocks(terminal, &operations[..1]);
+    assert_shows(&type_blocks(terminal, &operations[1..2]), "\"white\"");
     type_blocks(terminal, &operations[2..]);
 
     type_blocks(terminal, &section("Deployment", "sh"));
