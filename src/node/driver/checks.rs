@@ -58,7 +58,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);
         self.health.slow_syncs.check(&self.core, now.mono);
-        self.health.slow_commits.check(&self.core, now.mono);
+        self.health.slow_commits.check(&self.core, self.proposals.uncommitted.is_empty(), now.mono);
         self.log_stretch(now);
     }
 

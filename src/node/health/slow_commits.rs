@@ -19,7 +19,7 @@ struct Line {
     wait: Micros,
 }
 
-/// Decides when the log says that commits are late. Each second with a commit gives one sample.
+/// Decides when the log says that commits are late. A second gives one sample, unless commands wait and none commits.
 #[derive(Debug, Default)]
 pub(crate) struct SlowCommits {
     /// How long the newest committed command has waited, unless a sample has taken that.
@@ -37,14 +37,14 @@ impl SlowCommits {
         self.wait = Some(wait);
     }
 
-    /// Takes a sample if one is due, and logs what is due.
-    pub(crate) fn check(&mut self, core: &RaftCore, now: Micros) {
+    /// Takes a sample if one is due, and logs what is due. A node is idle if no command of its own awaits a commit.
+    pub(crate) fn check(&mut self, core: &RaftCore, is_idle: bool, now: Micros) {
         if now < self.next_sample {
             return;
         }
 
         self.next_sample = now + SAMPLE_INTERVAL;
-        if let Some(wait) = self.wait.take() {
+        if let Some(wait) = self.wait.take().or(is_idle.then_some(0)) {
             self.judge(Look::of(core, now), wait);
         }
 

@@ -29,14 +29,30 @@ fn write(drivers: &mut Drivers, leader: NodeId, per_second: u64, seconds: u64) {
     let command = "x".repeat(4 << 10);
     for _ in 0..per_second * seconds {
         drop(drivers.propose(leader, &command));
-        drivers.pass(SECOND / per_second);
+        pass(drivers, leader, SECOND / per_second);
+    }
+}
 
-        // The transport tells the leader that a long append is still moving.
-        for node in 1..=3 {
-            if let Some(epoch) = drivers.node(node).link.as_ref().and_then(Link::busy_epoch) {
-                drivers.node(leader).context.inbox.deliver(&mut vec![NetworkEvent::GetsThrough { node, epoch }]);
-            }
+fn rest(drivers: &mut Drivers, leader: NodeId, seconds: u64) {
+    for _ in 0..10 * seconds {
+        pass(drivers, leader, SECOND / 10);
+    }
+}
+
+fn pass(drivers: &mut Drivers, leader: NodeId, time: Micros) {
+    drivers.pass(time);
+
+    // The transport tells the leader that a long append is still moving.
+    for node in 1..=3 {
+        if let Some(epoch) = drivers.node(node).link.as_ref().and_then(Link::busy_epoch) {
+            drivers.node(leader).context.inbox.deliver(&mut vec![NetworkEvent::GetsThrough { node, epoch }]);
         }
+    }
+}
+
+fn stall_followers(drivers: &mut Drivers, leader: NodeId, stalls: bool) {
+    for follower in (1..=3).filter(|node| *node != leader) {
+        drivers.node_mut(follower).disk_stalls = stalls;
     }
 }
 
@@ -61,13 +77,39 @@ fn a_stall_is_not_logged_as_a_load_that_is_too_high() {
     let logged = Logged::at(LevelFilter::INFO);
     for _ in 0..4 {
         for (stalls, seconds) in [(true, 3), (false, 2)] {
-            for follower in (1..=3).filter(|node| *node != leader) {
-                drivers.node_mut(follower).disk_stalls = stalls;
-            }
+            stall_followers(&mut drivers, leader, stalls);
             write(&mut drivers, leader, 2, seconds);
         }
     }
 
     assert_eq!(drivers.applied(leader).len(), 40);
+    assert_lines(&take(&logged, &[LATE, IN_TIME]), &[]);
+}
+
+#[test]
+fn the_warning_ends_when_the_callers_stop() {
+    let (mut drivers, leader) = narrow();
+    let logged = Logged::at(LevelFilter::INFO);
+    write(&mut drivers, leader, 40, 12);
+    assert_lines(&take(&logged, &[LATE, IN_TIME]), &[&[LATE]]);
+
+    rest(&mut drivers, leader, 30);
+    let lines = take(&logged, &[LATE, IN_TIME]);
+    assert!(lines.last().is_some_and(|line| line.contains(IN_TIME)), "{lines:#?}");
+}
+
+#[test]
+fn late_commands_with_rests_between_them_do_not_add_up() {
+    let (mut drivers, leader) = narrow();
+    let logged = Logged::at(LevelFilter::INFO);
+    for _ in 0..4 {
+        drop(drivers.propose(leader, "rare"));
+        for stalls in [true, false] {
+            stall_followers(&mut drivers, leader, stalls);
+            rest(&mut drivers, leader, 3);
+        }
+    }
+
+    assert_eq!(drivers.applied(leader).len(), 4);
     assert_lines(&take(&logged, &[LATE, IN_TIME]), &[]);
 }
