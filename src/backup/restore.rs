@@ -175,21 +175,21 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     let restored = restored_directory(data_dir);
     let begun = aside(&restored);
     let exists = |path: &Path| path.try_exists().map_err(io_error(path));
-    if exists(&begun)? && !is_in_use(data_dir) {
+    let within = restored.starts_with(data_dir);
+    // No restore waits in a member's directory. Within a link, the operator may have had these names all along.
+    let is_members_link = || -> Result<bool, RestoreError> {
+        Ok(within && exists(&data_dir.join(META_FILE))? && !is_mounted(data_dir) && !is_blank(data_dir)?)
+    };
+
+    if begun.is_dir() && !is_in_use(data_dir) && !is_members_link()? {
         fs::remove_dir_all(&begun).map_err(io_error(&begun))?;
     }
 
-    if !exists(&restored)? || restored.is_file() {
+    if !exists(&restored)? || restored.is_file() || is_members_link()? {
         return Ok(false);
     }
 
-    let within = restored.starts_with(data_dir);
     let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
-    // No restore waits in a member's directory. Within a link, the operator may have had that name all along.
-    if within && has_log && !is_mounted(data_dir) && !is_blank(data_dir)? {
-        return Ok(false);
-    }
-
     // The blank one was replaced, and a crash left an empty directory behind.
     let is_done = within && !exists(&restored.join(META_FILE))?;
     if is_done && fs::read_dir(&restored).map_err(io_error(&restored))?.next().is_some() {
@@ -357,7 +357,8 @@ mod tests {
 
         fs::create_dir(dir.path().join("disk")).expect("made");
         fs::write(&restored, "on Monday").expect("written");
-        assert!(!replace_blank(&link).expect("a new node leaves a file alone"));
+        fs::write(aside(&restored), "on Sunday").expect("written");
+        assert!(!replace_blank(&link).expect("a new node leaves files alone"));
 
         fs::remove_dir_all(dir.path().join("disk")).expect("removed");
         found("disk");
@@ -366,7 +367,9 @@ mod tests {
 
         fs::remove_file(&restored).expect("removed");
         found("disk/restored");
+        fs::create_dir(aside(&restored)).expect("made");
         assert!(!replace_blank(&link).expect("a rehearsal is left alone") && restored.join(META_FILE).exists());
+        assert!(aside(&restored).exists());
     }
 
     /// A mount point cannot be renamed, so a restore replaces its content.

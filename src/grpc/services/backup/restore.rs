@@ -159,9 +159,10 @@ fn restoring(text: &str) -> Status {
 fn founding_failure(error: &RestoreError) -> Status {
     match error {
         RestoreError::Found(RecoverError::SameCluster(_) | RecoverError::Member(_)) => refused(error.to_string()),
-        RestoreError::Found(RecoverError::Exists(_)) => {
-            restoring("the result of an earlier restore is already in or beside the data directory; restart the node")
-        }
+        RestoreError::Found(RecoverError::Exists(_)) => restoring(
+            "the result of an earlier restore is already in or beside the data directory; restart the node, or move \
+             that result away",
+        ),
         RestoreError::Found(RecoverError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
             full("the disk of the data directory is full; free some space, then try again".to_owned())
         }
