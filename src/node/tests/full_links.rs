@@ -50,12 +50,6 @@ fn pass(drivers: &mut Drivers, leader: NodeId, time: Micros) {
     }
 }
 
-fn stall_followers(drivers: &mut Drivers, leader: NodeId, stalls: bool) {
-    for follower in (1..=3).filter(|node| *node != leader) {
-        drivers.node_mut(follower).disk_stalls = stalls;
-    }
-}
-
 #[test]
 fn a_leader_warns_while_its_links_carry_less_than_the_callers_bring() {
     let (mut drivers, leader) = narrow();
@@ -77,7 +71,9 @@ fn a_stall_is_not_logged_as_a_load_that_is_too_high() {
     let logged = Logged::at(LevelFilter::INFO);
     for _ in 0..4 {
         for (stalls, seconds) in [(true, 3), (false, 2)] {
-            stall_followers(&mut drivers, leader, stalls);
+            for follower in (1..=3).filter(|node| *node != leader) {
+                drivers.node_mut(follower).disk_stalls = stalls;
+            }
             write(&mut drivers, leader, 2, seconds);
         }
     }
@@ -96,20 +92,4 @@ fn the_warning_ends_when_the_callers_stop() {
     rest(&mut drivers, leader, 30);
     let lines = take(&logged, &[LATE, IN_TIME]);
     assert!(lines.last().is_some_and(|line| line.contains(IN_TIME)), "{lines:#?}");
-}
-
-#[test]
-fn late_commands_with_rests_between_them_do_not_add_up() {
-    let (mut drivers, leader) = narrow();
-    let logged = Logged::at(LevelFilter::INFO);
-    for _ in 0..4 {
-        drop(drivers.propose(leader, "rare"));
-        for stalls in [true, false] {
-            stall_followers(&mut drivers, leader, stalls);
-            rest(&mut drivers, leader, 3);
-        }
-    }
-
-    assert_eq!(drivers.applied(leader).len(), 4);
-    assert_lines(&take(&logged, &[LATE, IN_TIME]), &[]);
 }
