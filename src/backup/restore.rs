@@ -163,6 +163,8 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
 /// Puts a restored directory in place of the blank one at `data_dir`, and removes one that a crash left incomplete.
 /// Returns whether there was one. Call it before the node starts. `machine` is not used.
 ///
+/// If `data_dir` is a symbolic link to a member's directory, this does nothing and returns `false`.
+///
 /// # Errors
 /// If the directory at `data_dir` is not blank or in use, or on an error of the file system.
 pub fn take_up<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
@@ -178,7 +180,7 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     let within = restored.starts_with(data_dir);
     // No restore waits in a member's directory. Within a link, the operator may have had these names all along.
     let is_members_link = || -> Result<bool, RestoreError> {
-        Ok(within && exists(&data_dir.join(META_FILE))? && !is_mounted(data_dir) && !is_blank(data_dir)?)
+        Ok(within && exists(&data_dir.join(META_FILE))? && !is_mounted(data_dir) && may_be_member(data_dir)?)
     };
 
     if begun.is_dir() && !is_in_use(data_dir) && !is_members_link()? {
@@ -222,6 +224,14 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     };
     sync_dir(parent).map_err(io_error(parent))?;
     Ok(true)
+}
+
+/// A damaged log is left for the start to judge, which may have been told to distrust the page cache.
+fn may_be_member(data_dir: &Path) -> Result<bool, RecoverError> {
+    match is_blank(data_dir) {
+        Err(RecoverError::Damaged(_)) => Ok(true),
+        blank => blank.map(|blank| !blank),
+    }
 }
 
 /// Replaces the blank log in `data_dir` by that in `restored`, a directory within it. Each step is durable before the
@@ -370,6 +380,15 @@ mod tests {
         fs::create_dir(aside(&restored)).expect("made");
         assert!(!replace_blank(&link).expect("a rehearsal is left alone") && restored.join(META_FILE).exists());
         assert!(aside(&restored).exists());
+
+        for entry in fs::read_dir(&link).expect("listed").flatten() {
+            if entry.file_name().to_str().is_some_and(is_segment) {
+                fs::remove_file(entry.path()).expect("removed");
+            }
+        }
+        assert!(matches!(is_blank(&link), Err(RecoverError::Damaged(_))));
+        assert!(!replace_blank(&link).expect("the start judges the damage"));
+        assert!(restored.join(META_FILE).exists() && aside(&restored).exists());
     }
 
     /// A mount point cannot be renamed, so a restore replaces its content.
