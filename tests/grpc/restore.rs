@@ -152,6 +152,32 @@ async fn a_restore_interrupted_by_a_crash_is_discarded_at_the_next_start() {
 }
 
 #[tokio::test]
+async fn an_earlier_result_is_kept_and_the_restore_works_once_it_is_moved_away() {
+    let old = One::start().await;
+    client(&old).await.create_snapshot(create("a", "none")).await.expect("made");
+    let (certs, dir) = (certificates(), tempfile::tempdir().expect("directory"));
+    let (node, edge, mut there) = waiting(&certs, dir.path(), 64 << 20).await;
+    let file = "backups/a.snapshot";
+    fs::copy(old.dir.path().join(file), dir.path().join(file)).expect("copied");
+    let earlier = restored_directory(&dir.path().join("data"));
+    fs::create_dir(&earlier).expect("made");
+    fs::write(earlier.join("result"), "result").expect("written");
+
+    let request = restore("a", false, &certs.ca.cluster().to_string());
+    let refused = there.restore_snapshot(request.clone()).await.expect_err("in the way");
+    assert_eq!(refused.code(), Code::Aborted);
+    assert!(refused.message().contains("move that result away"), "{refused:?}");
+    assert!(earlier.join("result").exists());
+
+    fs::rename(&earlier, dir.path().join("away")).expect("moved");
+    assert!(there.restore_snapshot(request).await.expect("restored").into_inner().restored);
+
+    edge.shutdown().await;
+    node.shutdown().await;
+    old.stop().await;
+}
+
+#[tokio::test]
 async fn a_member_refuses_a_restore_and_keeps_its_state() {
     let one = One::start().await;
     fill(&one).await;
