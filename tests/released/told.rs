@@ -24,7 +24,7 @@ pub(crate) fn program() -> String {
     std::env::var(RECORD).unwrap_or_else(|_| BINARY.to_owned())
 }
 
-/// A file that holds for all releases.
+/// A file that was recorded with the last release.
 pub(crate) fn promised(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     root.join("tests/released/promised").join(name)
@@ -33,7 +33,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 /// The oldest first.
 const RELEASES: &[&str] = &[
     "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7", "v0_1_8", "v0_1_9", "v0_1_10",
-    "v0_1_11", "v0_1_12",
+    "v0_1_11", "v0_1_12", "v0_1_13",
 ];
 
 /// The directory of a release.
