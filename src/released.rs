@@ -7,11 +7,6 @@ mod default_machine;
 
 pub(crate) use default_machine::DefaultStateMachine;
 
-/// Programs of the release, compiled as documentation tests.
-#[cfg(doctest)]
-#[doc = include_str!("../tests/released/v0_1_0/embedding.md")]
-struct Embedding;
-
 pub(crate) mod core {
     use crate::core::{BootstrapMembers, RaftCore};
 

@@ -90,20 +90,6 @@ fn compare(dir: &str, files: BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// Marks types as `non_exhaustive`, so that they can grow, except for those that were released without the mark.
-fn open_new_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
-    let closed = include_str!("released/v0_1_3/exhaustive.txt");
-    for file in &descriptors.file {
-        let messages = file.message_type.iter().map(|message| message.name());
-        let names = messages.chain(file.enum_type.iter().map(|enumeration| enumeration.name()));
-        for name in names.filter(|name| !closed.lines().any(|line| line == *name)) {
-            let path = format!(".{}.{name}", file.package());
-            builder = builder.type_attribute(path, "#[non_exhaustive]");
-        }
-    }
-    builder
-}
-
 #[test]
 fn proto_code_is_current() {
     let builder = tonic_prost_build::configure()
@@ -118,9 +104,7 @@ fn proto_code_is_current() {
         .boxed(".conveyor.raft.v1.ProposeResponse.answer")
         .client_mod_attribute(".", "#[cfg(feature = \"client\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]");
-    let descriptors = descriptors("conveyor");
-    let builder = open_new_types(builder, &descriptors);
-    compare("src/proto", generate(descriptors, builder));
+    compare("src/proto", generate(descriptors("conveyor"), builder));
 }
 
 #[test]

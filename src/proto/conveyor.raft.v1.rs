@@ -6809,7 +6809,7 @@ impl ::prost::Name for GetPipelineCheckpointsResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Consistency {
-    /// CONSISTENCY_AT_LEAST_INDEX if an index is given, else CONSISTENCY_LOCAL.
+    /// CONSISTENCY_AT_LEAST_INDEX if an index is given, else CONSISTENCY_LINEARIZABLE.
     Unspecified = 0,
     /// The state that this node has applied so far, which may be stale.
     Local = 1,
@@ -9856,7 +9856,6 @@ pub mod router_server {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MachineSubmitRequest {
     /// What StateMachine::decode reads.
@@ -10881,7 +10880,6 @@ pub mod machine_commands_server {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubmitItems {
     /// At most 4,096.
@@ -10905,7 +10903,6 @@ impl ::prost::Name for SubmitItems {
 }
 /// One command of a stream.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmitItem {
     /// Chosen by the caller, and returned with the outcome.
@@ -10949,7 +10946,6 @@ impl ::prost::Name for SubmitItem {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadItems {
     /// At most 4,096.
@@ -10972,7 +10968,6 @@ impl ::prost::Name for ReadItems {
 }
 /// One query of a stream.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadItem {
     /// Chosen by the caller, and returned with the outcome.
@@ -11002,7 +10997,6 @@ impl ::prost::Name for ReadItem {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallOutcomes {
     /// In any order.
@@ -11021,7 +11015,6 @@ impl ::prost::Name for CallOutcomes {
 }
 /// The outcome of one item, or a part of it.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallOutcome {
     /// As in its item.
@@ -11053,7 +11046,6 @@ impl ::prost::Name for CallOutcome {
 }
 /// The status with which the unary call would have failed.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallFailure {
     /// The gRPC code.
@@ -11079,7 +11071,6 @@ impl ::prost::Name for CallFailure {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallTrailer {
     #[prost(string, tag = "1")]
@@ -11100,7 +11091,6 @@ impl ::prost::Name for CallTrailer {
 }
 /// One message of a watch. It has the encoding of WatchResponse, with values as bytes.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MachineWatchResponse {
     #[prost(oneof = "machine_watch_response::Event", tags = "1, 2, 3, 4, 5")]
@@ -11109,7 +11099,6 @@ pub struct MachineWatchResponse {
 /// Nested message and enum types in `MachineWatchResponse`.
 pub mod machine_watch_response {
     #[derive(serde::Serialize)]
-    #[non_exhaustive]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Event {
         #[prost(message, tag = "1")]
@@ -11136,7 +11125,6 @@ impl ::prost::Name for MachineWatchResponse {
 }
 /// A part of the records at one index. Sent first if the request has no index, and after a WatchReset.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MachineRecords {
     #[prost(uint64, tag = "1")]
@@ -11161,7 +11149,6 @@ impl ::prost::Name for MachineRecords {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MachineRecord {
     #[prost(string, tag = "1")]
@@ -11182,7 +11169,6 @@ impl ::prost::Name for MachineRecord {
 }
 /// Changes in log order.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MachineEntries {
     #[prost(message, repeated, tag = "1")]
@@ -11200,7 +11186,6 @@ impl ::prost::Name for MachineEntries {
 }
 /// All watched changes of one log entry.
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MachineEntry {
     #[prost(uint64, tag = "1")]
@@ -11221,7 +11206,6 @@ impl ::prost::Name for MachineEntry {
     }
 }
 #[derive(serde::Serialize)]
-#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MachineChange {
     #[prost(string, tag = "1")]

@@ -28,7 +28,7 @@ fn released_commands_have_their_answers_and_digests() {
         } else {
             let bytes = STANDARD.decode(payload).expect("Base64");
             let command = RouterStateMachine::decode(&bytes).expect("a command");
-            let applied = machine.apply_payload(&at, &bytes, &mut Changes::unheard());
+            let applied = machine.apply_payload(&at, &bytes, &mut Changes::disabled());
             let applied = applied.as_ref().map(RouterStateMachine::encode_response);
             let now = applied.expect("it is applied").expect("bytes");
             assert_eq!(

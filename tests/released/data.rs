@@ -115,7 +115,7 @@ async fn go_on(release: &Release) {
         let mut number = || field().parse().expect("a number");
         let at = InSession { session: number(), seq: number(), floor: number() };
         let (fate, command) = (field(), field());
-        let command = conveyor_raft::state_machine::json::parse_line(command);
+        let command = conveyor_raft::router::json::parse_line(command);
         let command = command.expect("a command").expect("one").command;
         let again = node.propose_in(at, command, ProposeOptions::default()).await;
         assert_eq!(write::fate(&again), fate, "{line}");

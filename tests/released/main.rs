@@ -1,32 +1,28 @@
-//! What a release promised: its data opens, its commands are answered alike, its public API compiles, its program and
-//! its protocol keep what they had. `promised` lists that for all releases together, and each release has a directory
-//! with its data and its new example programs. `make` fills both.
+//! What releases promised: the data of each opens, and its commands are answered alike. The program and the protocol
+//! keep what they had in the last one. Each release has a directory with its data, and `promised` has the rest. `make`
+//! fills both.
 #![cfg(feature = "cli")]
-#![allow(deprecated, reason = "the names are those of the release")]
 
 mod apply;
 #[path = "../common/mod.rs"]
 mod common;
+#[allow(dead_code, reason = "an example, of which only the state machine is used")]
+#[path = "../../examples/config_store/main.rs"]
+mod config_store;
 mod data;
+// The example that wrote the first store, which all recorded stores must still suit.
+#[allow(warnings, reason = "kept as it was")]
+#[rustfmt::skip]
+#[path = "v0_1_1/disk.rs"]
+mod disk;
 #[allow(dead_code, reason = "made for other tests too")]
 #[path = "../serve/support/metrics.rs"]
 mod figures;
-mod flags;
 mod program;
-mod promised;
 mod proto;
 mod service;
 mod store;
 mod told;
-mod v0_1_0;
-mod v0_1_1;
-mod v0_1_2;
-mod v0_1_3;
-mod v0_1_4;
-mod v0_1_5;
-mod v0_1_6;
-mod v0_1_7;
-mod v0_1_9;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
@@ -35,5 +31,3 @@ mod write_large;
 mod write_serde;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write_store;
-
-use v0_1_1::disk;

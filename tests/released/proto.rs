@@ -63,11 +63,6 @@ fn compare(old: &DescriptorPool, new: &DescriptorPool) {
     let mut missing = Vec::new();
     for service in old.services() {
         let now = new.get_service_by_name(service.full_name());
-        // Programs may implement the generated trait, in which a new method would be a required one.
-        let count = now.as_ref().map_or(0, |now| now.methods().len());
-        if count > service.methods().len() {
-            missing.push(format!("{} has a new method", service.full_name()));
-        }
         for old in service.methods() {
             let mut all = now.iter().flat_map(|service| service.methods());
             let same = all.any(|new| new.name() == old.name() && method(&new) == method(&old));

@@ -5,8 +5,8 @@ use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, InMemory, RaftConfig, RaftNode};
 
 use crate::common;
+use crate::config_store::Store;
 use crate::told::{follow, promised};
-use crate::v0_1_7::config_store::Store;
 use crate::write_store::credentials;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

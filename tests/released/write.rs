@@ -13,8 +13,9 @@ use base64::engine::general_purpose::STANDARD;
 use conveyor_raft::backup::Compression;
 use conveyor_raft::grpc::BackupOptions;
 use conveyor_raft::quic::certs;
+use conveyor_raft::router::{RouterResponse, json};
 use conveyor_raft::snapshot::SnapshotOptions;
-use conveyor_raft::state_machine::{ApplyContext, RouterResponse, json};
+use conveyor_raft::state_machine::ApplyContext;
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
     BackupServiceImpl, Change, ChangeOptions, Cluster, InSession, ProposeError, ProposeOptions, RaftConfig, RaftNode,

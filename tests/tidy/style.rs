@@ -92,8 +92,8 @@ mod tests {
             ("src/a.rs", "#[cfg(test)]\n", 1),
             ("tests/a.rs", "", 1),
             ("fuzz/a.rs", "", 1),
-            ("tests/released/api.rs", "", 1),
-            ("tests/released/promised/api.rs", "", 0),
+            ("tests/released/data.rs", "", 1),
+            ("tests/released/v0_1_1/disk.rs", "", 0),
         ] {
             let source = Source::new(path, &format!("{before}{bad}"));
             assert_eq!(closure_problems(&[source]).len(), expected, "{path}: {before}");
@@ -121,12 +121,12 @@ mod tests {
     #[test]
     fn generated_and_recorded_files_may_have_wide_lines() {
         for (path, before, expected) in [
-            ("tests/released/api.rs", "", 1),
+            ("tests/released/data.rs", "", 1),
             ("fuzz/a.rs", "", 1),
             ("src/proto/fields.rs", "", 1),
             ("src/proto/a.rs", GENERATED, 0),
             ("src/proto/a.bin", "", 0),
-            ("tests/released/promised/api.rs", "", 0),
+            ("tests/released/v0_1_1/disk.rs", "", 0),
             ("docs/a.md", "", 0),
         ] {
             let source = Source::new(path, &format!("{before}{}", "a".repeat(WIDTH + 1)));
