@@ -192,9 +192,20 @@ impl ProposeError {
         matches!(self, Self::Session(_))
     }
 
-    /// Whether the command may have taken effect. In a session this is about the failed attempt, not about earlier
-    /// ones.
+    /// Whether the command may have taken effect.
+    ///
+    /// A session that has expired, or has passed the command's number, no longer knows whether an earlier attempt was
+    /// applied, so that is `Unknown`, and stays so however often the command is sent. If you repeat a command with
+    /// [`propose_in`](crate::RaftNode::propose_in), any other refusal leaves an unknown outcome unknown.
     pub fn certainty(&self) -> Certainty {
+        match self {
+            Self::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) => Certainty::Unknown,
+            _ => self.certainty_of_attempt(),
+        }
+    }
+
+    /// Whether the attempt that failed may have taken effect, for a caller that knows of all earlier ones.
+    pub(crate) fn certainty_of_attempt(&self) -> Certainty {
         match self {
             Self::Unknown { .. } => Certainty::Unknown,
             Self::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,

@@ -87,7 +87,7 @@ impl<S: StateMachine> RaftNode<S> {
             }
 
             // A refusal says nothing about an earlier attempt.
-            let is_refusal = error.certainty() == Certainty::NotApplied;
+            let is_refusal = error.certainty_of_attempt() == Certainty::NotApplied;
             return Err(attempts.unknown.filter(|_| is_refusal).unwrap_or(error));
         }
     }

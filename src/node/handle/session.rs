@@ -147,18 +147,30 @@ impl<S> RaftNode<S> {
                 Err(ProposeError::NotLeader(_) | ProposeError::Unknown { .. }) if Instant::now() + PAUSE < end => {
                     tokio::time::sleep(PAUSE).await;
                 }
-                opened => return opened.map(|id| self.resume_session(id, 1)),
+                opened => return opened.map(|id| self.new_session(id)),
             }
         }
     }
 
+    /// The handle of a session that has just been opened.
+    pub(crate) fn new_session(&self, id: LogIndex) -> Session<S>
+    where
+        S: StateMachine,
+    {
+        Session { node: self.clone(), id, next: 1, is_resumed: false }
+    }
+
     /// Resumes a session that was opened at any node: the next command gets number `next`. To send a command again
     /// whose outcome is unknown, pass its number ([`SessionError::seq`]).
+    ///
+    /// An earlier handle may have sent any of the numbers that follow, so no error of this one has the certainty
+    /// `NotApplied`. Once its cause is [`SessionRefusal::Expired`] or [`SessionRefusal::Stale`], no further attempt can
+    /// settle the outcome.
     pub fn resume_session(&self, session: LogIndex, next: u64) -> Session<S>
     where
         S: StateMachine,
     {
-        Session { node: self.clone(), id: session, next }
+        Session { node: self.clone(), id: session, next, is_resumed: true }
     }
 
     /// Sends an encoded command of a session until its outcome is known. The error is that of the last attempt.
@@ -180,7 +192,7 @@ impl<S> RaftNode<S> {
                 Err(error) => error,
             };
 
-            if error.certainty() == Certainty::Unknown {
+            if error.certainty_of_attempt() == Certainty::Unknown {
                 attempts.unknown = Some(error.clone());
             }
             let pause = self.pause_after(&error, attempts.forward);
@@ -302,11 +314,21 @@ impl Attempts {
 /// # result.map(drop)
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+///
+/// It cannot be cloned, since two handles would give one number to different commands:
+///
+/// ```compile_fail,E0599
+/// # fn twin(session: conveyor_raft::Session) -> conveyor_raft::Session {
+/// session.clone()
+/// # }
+/// ```
+#[derive(Debug)]
 pub struct Session<S: StateMachine = DefaultStateMachine> {
     node: RaftNode<S>,
     id: LogIndex,
     next: u64,
+    /// Another handle may have sent this one's commands before.
+    is_resumed: bool,
 }
 
 impl<S: StateMachine> Session<S> {
@@ -352,17 +374,19 @@ impl<S: StateMachine> Session<S> {
             }
             Err(error) => Err(error.into()),
         };
-        result.map_err(|cause| SessionError { seq, certainty: certainty(&cause, attempts.unknown.is_some()), cause })
+
+        let unknown = self.is_resumed || attempts.unknown.is_some();
+        result.map_err(|cause| SessionError { seq, certainty: certainty(&cause, unknown), cause })
     }
 }
 
-/// The certainty of a command whose last attempt failed. `unknown`: whether an earlier attempt had an unknown outcome,
+/// The certainty of a command whose last attempt failed. `unknown`: whether an earlier attempt may have been applied,
 /// of which a refusal tells nothing.
 fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
     match last {
         ProposeError::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,
         _ if unknown => Certainty::Unknown,
-        _ => last.certainty(),
+        _ => last.certainty_of_attempt(),
     }
 }
 
@@ -372,7 +396,7 @@ fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
 pub struct SessionError {
     /// The command's number, for sending it again.
     pub seq: u64,
-    /// Whether it may have taken effect, by all attempts of this call.
+    /// Whether it may have taken effect, by all attempts of this call, and of any handle before a resumed one.
     pub certainty: Certainty,
     /// Why the last attempt failed.
     #[source]

@@ -160,7 +160,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     let (late, not_kept) = (|| ProposeError::Deadline, SessionRefusal::AnswerNotKept);
     let [nowhere, here, there] = [None, Some(2), Some(1)].map(|leader| move || not_leader(leader));
 
-    let mut session = node.resume_session(9, 1);
+    let mut session = node.new_session(9);
     for (forward, errors, paused_ms, certainty) in [
         (false, vec![lost(), full(70), there()], 80, Unknown),
         (false, vec![nowhere(), here(), there()], 20, NotApplied),

@@ -262,7 +262,7 @@ impl<W: Workload> Clients<W> {
         let mut reads = false;
         let attempts = &mut self.sessions.attempts;
         for (one, answer) in take_answered(attempts, |one| &mut one.request, node, local)? {
-            match answer.as_ref().map_err(|error| (error.certainty(), error)) {
+            match answer.as_ref().map_err(|error| (error.certainty_of_attempt(), error)) {
                 Ok(_) => reads |= one.route == Route::Forward,
                 Err((Certainty::NotApplied, error)) => invariants.refuse_attempt(one.id, error.to_string())?,
                 Err((Certainty::Unknown, _)) => self.order.lose(one.id),
