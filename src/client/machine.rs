@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use tonic::codegen::Service as _;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -194,7 +195,11 @@ impl Client {
     }
 }
 
-async fn unary_query(channel: Channel, request: Request<MachineReadRequest>) -> MachineResult {
+async fn unary_query(mut channel: Channel, request: Request<MachineReadRequest>) -> MachineResult {
+    // A channel ends with its runtime. The generated client would report that like an error of the query.
+    let ready = std::future::poll_fn(|context| channel.poll_ready(context)).await;
+    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+
     let (metadata, response, _) = machine(channel).read(request).await?.into_parts();
     Ok(MachineAnswer {
         data: Some(response.answer),

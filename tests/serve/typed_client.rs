@@ -50,6 +50,24 @@ async fn the_plain_names_propose_query_and_watch() -> Outcome {
     Ok(())
 }
 
+#[test]
+fn a_client_that_only_queries_outlives_its_first_runtime() -> Outcome {
+    let _guard = waiting_guard();
+    let home = tokio::runtime::Runtime::new()?;
+    let server = home.block_on(TestServer::start(shop()));
+    let client = StockClient::new(server.client_options(Role::Reader, "till"))?;
+    let misnamed = TypedClient::<InMemory<Stock>, u8, u8>::from(client.untyped().clone());
+
+    for _ in 0..3 {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        assert_eq!(runtime.block_on(client.query("nails", Linearizable))?.1, None);
+        // An error of the query is still final.
+        let refused = runtime.block_on(misnamed.query(&1, Linearizable));
+        assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_numbered_command_of_a_session_is_applied_once() -> Outcome {
     let _guard = waiting_guard();
