@@ -8,8 +8,8 @@ use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, GetSidecarRequest, ListSidecarsRequest, MembershipRequest, NotLeader, StatusRequest, SummaryRequest,
-    WatchRequest,
+    Certainty, Consistency, GetSidecarRequest, ListSidecarsRequest, MembershipRequest, NotLeader, ReadOptions,
+    StatusRequest, SummaryRequest, WatchRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{Change, RaftNode, RouterStateMachine};
@@ -25,15 +25,17 @@ use crate::common::rest::watched;
 use crate::common::three::{Three, cluster, edge_of};
 use crate::support::sidecar;
 
+const LOCAL: ReadOptions = ReadOptions { consistency: Consistency::Local as i32, at_least_index: 0 };
+const LOCAL_SUMMARY: SummaryRequest = SummaryRequest { consistency: LOCAL.consistency, at_least_index: 0 };
+
 /// A call of each kind that answers from what the node has applied. The first tells whether the sidecar is there.
 async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
     let mut router = RouterClient::new(channel.clone());
-    let request = GetSidecarRequest { sidecar_id: "shop/a".to_owned(), ..GetSidecarRequest::default() };
-    let single = router.get_sidecar(request).await;
+    let single = router.get_sidecar(GetSidecarRequest { sidecar_id: "shop/a".to_owned(), read: Some(LOCAL) }).await;
     let single = single.map(|answer| answer.into_inner().sidecar.is_some());
-    let list = router.list_sidecars(ListSidecarsRequest::default()).await;
+    let list = router.list_sidecars(ListSidecarsRequest { read: Some(LOCAL), ..ListSidecarsRequest::default() }).await;
     let list = list.map(|answer| answer.into_inner().sidecars.len() == 1);
-    let summary = router.summary(SummaryRequest::default()).await;
+    let summary = router.summary(LOCAL_SUMMARY).await;
     let summary = summary.map(|answer| answer.into_inner().counts["sidecars"] == 1);
     let watch = router.watch(WatchRequest::default()).await.map(|_| true);
     vec![single, list, summary, watch]
@@ -92,6 +94,10 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     for read in local(&channel).await {
         assert!(read.expect("at once"));
     }
+    // Without a quorum it cannot know whether that is current, so a read without options fails.
+    let mut plain = tonic::Request::new(SummaryRequest::default());
+    plain.set_timeout(Duration::from_millis(200));
+    RouterClient::new(channel.clone()).summary(plain).await.expect_err("the state may be stale");
     let (dir, crashed) = (places.dir(1), places.dir(1).with_extension("crashed"));
     copy(&dir, &crashed);
     edge.shutdown().await;
@@ -208,17 +214,17 @@ async fn a_local_read_waits_for_a_cluster_that_is_being_founded() {
     let second = start(2).await;
     let (edge, channel) = edge_of(&places.certs, &second, ClientRole::Operator).await;
     let mut router = RouterClient::new(channel);
-    let mut hasty = tonic::Request::new(SummaryRequest::default());
+    let mut hasty = tonic::Request::new(LOCAL_SUMMARY);
     hasty.set_timeout(Duration::from_secs(1));
     let refused = router.summary(hasty).await;
     refused.expect_err("the other node may have a state");
 
     // A busy machine may need more time for the founding than a read waits.
-    let both = async { tokio::join!(router.summary(SummaryRequest::default()), start(1)) };
+    let both = async { tokio::join!(router.summary(LOCAL_SUMMARY), start(1)) };
     let (read, founder) = with_stopped_clock(both).await;
     read.expect("it has waited for the founding");
     second.wait_for_leader().await.expect("founded");
-    let read = router.summary(SummaryRequest::default()).await;
+    let read = router.summary(LOCAL_SUMMARY).await;
     read.expect("the founding has confirmed its state");
     edge.shutdown().await;
     founder.shutdown().await;

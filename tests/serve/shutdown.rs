@@ -125,10 +125,9 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     let (code, said) = exit(&site, &endpoint, &["leave", "--wait"]);
     assert_eq!(code, 3, "{said}");
     // The node may be a member that has lost its volume, so not even a local read shows its empty state.
-    let (code, said) = exit(&site, &endpoint, &["state"]);
+    let (code, said) = exit(&site, &endpoint, &["state", "--consistency", "local"]);
     assert_eq!(code, 3, "{said}");
-    let newest = ["state", "--consistency", "linearizable"];
-    let (code, said) = exit(&site, &endpoint, &newest);
+    let (code, said) = exit(&site, &endpoint, &["state"]);
     assert_eq!(code, 3, "{said}");
     let (code, said) = exit(&other, &endpoint, &["status"]);
     assert_eq!(code, 4, "a stranger: {said}");

@@ -16,8 +16,8 @@ const MAX_PART: usize = 64 << 20;
 
 /// Show the replicated state.
 ///
-/// The node that answers shows what it has applied, which may lag the leader. --at-least waits for an index, such as
-/// that of a command just proposed; --consistency linearizable includes every command acknowledged before the call.
+/// It includes every command that was acknowledged before the call, so it needs a quorum. --consistency local shows
+/// what one node has applied, which may lag the leader.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft state --endpoint http://127.0.0.1:50051\n  \
@@ -30,9 +30,9 @@ pub(crate) struct StateArgs {
     #[arg(long)]
     full: bool,
 
-    /// Read consistency: what the node has applied (local), everything acknowledged before (linearizable), or the
-    /// same confirmed by the leader's lease, if the nodes have leases enabled (lease)
-    #[arg(long, value_enum, default_value_t = Consistency::Local, conflicts_with = "at_least")]
+    /// Read consistency: everything acknowledged before (linearizable), the same confirmed by the leader's lease, if
+    /// the nodes have leases enabled (lease), or what the node has applied (local)
+    #[arg(long, value_enum, default_value_t = Consistency::Linearizable, conflicts_with = "at_least")]
     consistency: Consistency,
 
     /// Wait until the node has applied this index

@@ -111,10 +111,10 @@ pub(crate) async fn check_confirmed<S>(node: &RaftNode<S>, deadline: Deadline) -
 
 fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Status> {
     match (consistency, index) {
-        (Consistency::Unspecified, 0) | (Consistency::Local, 0) => Ok(ReadConsistency::Local),
+        (Consistency::Unspecified | Consistency::Linearizable, 0) => Ok(ReadConsistency::Linearizable),
         (Consistency::Unspecified | Consistency::AtLeastIndex, index) => Ok(ReadConsistency::AtLeast(index)),
+        (Consistency::Local, 0) => Ok(ReadConsistency::Local),
         (Consistency::Lease, 0) => Ok(ReadConsistency::Lease),
-        (Consistency::Linearizable, 0) => Ok(ReadConsistency::Linearizable),
         _ => {
             let why = "goes with CONSISTENCY_AT_LEAST_INDEX only";
             Err(invalid("at_least_index", why))
