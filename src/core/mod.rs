@@ -355,9 +355,24 @@ impl RaftCore {
 
     /// Takes over a commit index that the log of an earlier process proves. To be called before the first step.
     pub(crate) fn recover_commit(&mut self, commit: LogIndex) {
-        if self.repair.is_none() {
-            self.commit = self.commit.max(commit.min(self.log.last().index));
+        if self.repair.is_some() {
+            return;
         }
+        self.commit = self.commit.max(commit.min(self.log.last().index));
+
+        // A sole voter acknowledges an entry as soon as it is durable, before any later write can record that.
+        if self.is_log_committed_alone() {
+            self.commit = self.log.last().index;
+        }
+    }
+
+    /// Whether this node is the only voter, and no other leader can ever replace an entry of its log.
+    fn is_log_committed_alone(&self) -> bool {
+        let committed_at = self.committed_configuration().map_or(0, |(index, _)| *index);
+        let mut may_be_in_force = self.configurations.iter().filter(|(index, _)| *index >= committed_at);
+        let has_no_rival = may_be_in_force.all(|(_, members)| members.is_quorum(|who| who == self.me));
+        // Otherwise a former voter may lead again, and only an entry of the present term is safe (section 5.4.2).
+        self.is_quorum_alone() && (has_no_rival || self.log.last().term == self.hard.term)
     }
 
     /// Handles one input at time `now` and appends the resulting outputs to `out`.

@@ -225,6 +225,19 @@ async fn a_panic_that_stops_the_state_machine_shows_in_the_status() {
 }
 
 #[tokio::test]
+async fn a_killed_sole_voter_starts_with_all_that_it_acknowledged_up_to_a_panic() {
+    let mut cluster = after(1, "kept").await;
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    assert_eq!(*cluster.node(1).state().await, "kept");
+
+    cluster.leader().await.propose(faulty("apply panics")).await.expect_err("it stops the state machine");
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    assert!(cluster.node(1).status().failure.is_some_and(|failure| failure.contains("apply panics")));
+}
+
+#[tokio::test]
 #[should_panic(expected = "opening the node failed: it panicked: restore panics")]
 async fn a_start_fails_with_the_text_of_a_panic() {
     let mut cluster = after(1, "restore panics").await;

@@ -373,3 +373,26 @@ fn a_former_voter_campaigns_without_its_vote_until_its_leaving_is_committed() {
         assert_eq!(one.core.role(), RaftRole::Follower, "{history:?}, {commit}");
     }
 }
+
+#[test]
+fn a_sole_voter_recovers_its_whole_log_unless_another_leader_may_replace_it() {
+    let alone: Shape = [&[1], &[], &[2]];
+    let three: Shape = [&[1, 2, 3], &[], &[]];
+    let shrinking: Shape = [&[1], &[1, 2, 3], &[]];
+    let growing: Shape = [&[1, 2], &[1], &[]];
+    for (history, term, proven, recovered) in [
+        ([alone; 3], 3, 0, 4),
+        ([three, shrinking, alone], 3, 3, 4),
+        ([three, shrinking, alone], 2, 2, 4),
+        ([three, shrinking, alone], 3, 2, 2),
+        ([three, three, shrinking], 2, 2, 2),
+        ([alone, alone, growing], 2, 2, 2),
+        ([three; 3], 2, 1, 1),
+    ] {
+        let mut image = image(3, &[1, 2, 2, 2], term);
+        image.configurations = (1..).zip(history.map(configuration)).collect();
+        let mut one = Script::open(1, &image);
+        one.core.recover_commit(proven);
+        assert_eq!(one.core.commit(), recovered, "{history:?} in term {term}, proven up to {proven}");
+    }
+}

@@ -283,8 +283,9 @@ impl NodeBuilder {
 
     /// Opens the log, binds the peer listener and starts the node.
     ///
-    /// Recovery reads the log on another thread, and applies everything that the log proves committed. The node then
-    /// connects to its peers in the background; [`RaftNode::status`] shows the progress.
+    /// Recovery reads the log on another thread, and applies everything that the log proves committed. For a sole
+    /// voter, that includes all that it has acknowledged. The node then connects to its peers in the background;
+    /// [`RaftNode::status`] shows the progress.
     ///
     /// With glibc, the node returns freed memory by `malloc_trim` when the process has grown. Your other threads may
     /// wait for that call, so the node makes it only for a state of at least 16 MiB that is a notable part of the heap.
