@@ -1,6 +1,6 @@
 //! Tells from which founding of the cluster an index of the log is.
 //!
-//! A cluster that is restored or founded anew gives out the same indexes again. A read that waits for an index of the
+//! A cluster that is founded anew gives out the same indexes again. A read that waits for an index of the
 //! earlier one would miss every change up to there, so it names that founding, and the new cluster refuses it.
 
 use std::sync::Mutex;

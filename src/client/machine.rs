@@ -72,7 +72,7 @@ impl Client {
     ///
     /// With [`AtLeast(index + 1)`](ReadConsistency::AtLeast) the call is a long poll: it waits until the log has grown
     /// beyond the index of your last answer. If it has not by the deadline, the error is [`ClientError::Deadline`].
-    /// If the cluster has been restored since that answer and has not reached the index, the error is
+    /// If the cluster was founded anew since that answer and has not reached the index, the error is
     /// [`ClientError::Refused`] with the code `OutOfRange`.
     ///
     /// # Errors

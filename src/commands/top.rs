@@ -22,6 +22,8 @@ use crate::server::failure::{Exit, Failure};
 use crate::server::units::Unit;
 
 const COLUMNS: usize = 80;
+/// No cluster counts this far, but a restored one begins above it, at the wall clock.
+const CLOCK_SIZED: u64 = 1_000_000_000_000;
 
 /// Show the progress of all nodes, refreshed until Ctrl-C.
 ///
@@ -308,7 +310,7 @@ impl View {
 }
 
 fn table(rows: &[Row], wide: bool) -> String {
-    let cells = rows.iter().map(Row::cells);
+    let cells = rows.iter().map(|row| row.cells(wide));
     if wide {
         let titles = [
             "NODE",
@@ -383,7 +385,9 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         Some(peer) => leader.last_index.saturating_sub(peer.match_index),
         None => leader.last_index.saturating_sub(status.last_index),
     });
-    let rate = node.before.as_ref().map(|before| {
+    // The step to the first index of a restored cluster is no work that was done.
+    let is_comparable = |before: &&Seen| status.applied_index.abs_diff(before.status.applied_index) < CLOCK_SIZED;
+    let rate = node.before.as_ref().filter(is_comparable).map(|before| {
         let entries = status.applied_index.saturating_sub(before.status.applied_index);
         entries as f64 / (*at - before.at).as_secs_f64()
     });
@@ -409,21 +413,28 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
 }
 
 impl Row {
-    fn cells(&self) -> [String; 12] {
+    fn cells(&self, wide: bool) -> [String; 12] {
         let some = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), output::count);
         let known = self.node > 0;
         let number = |number: u64| some(known.then_some(number));
+        // The last digits are those in which the members differ.
+        let end_of = |figure: u64, length: usize| {
+            let text = number(figure);
+            if wide || figure < CLOCK_SIZED { text } else { format!("..{}", &text[text.len() - length..]) }
+        };
+        let behind = |entries: u64| if entries < CLOCK_SIZED { number(entries) } else { "all".to_owned() };
+
         [
             number(self.node),
             self.role.clone(),
-            number(self.term),
-            number(self.applied_index),
-            number(self.not_applied),
+            end_of(self.term, 3),
+            end_of(self.applied_index, 7),
+            behind(self.not_applied),
             some(self.applied_per_second.map(|rate| rate.round() as u64)),
             self.heard_ms.map_or_else(|| some(None), |ms| format!("{ms}ms")),
             number(self.last_index),
             number(self.commit_index),
-            some(self.log_behind),
+            self.log_behind.map_or_else(|| some(None), behind),
             number(self.snapshot_index),
             self.endpoint.clone(),
         ]
@@ -446,4 +457,18 @@ fn large_figures_and_long_names_fit_the_columns() {
     assert!(text.lines().all(|line| line.len() <= COLUMNS), "{text}");
     assert!(text.contains("123,456,789,012") && text.contains("165,000"));
     assert!(table(&rows, true).contains(endpoint));
+}
+
+#[cfg(test)]
+#[test]
+fn the_figures_of_a_restored_cluster_leave_room_for_the_endpoints() {
+    let endpoint = "https://10.0.1.5:50051";
+    let index = 1_798_765_432_001_002;
+    let row = |node| Row { node, role: "follower".to_owned(), endpoint: endpoint.to_owned(), ..Row::default() };
+    let rows = [Row { term: index / 1000, applied_index: index, ..row(1) }, Row { not_applied: index, ..row(2) }];
+
+    let text = table(&rows, false);
+    assert_eq!(text.matches(endpoint).count(), 2, "{text}");
+    assert!(text.contains("..001 ") && text.contains("..001,002") && text.contains(" all "), "{text}");
+    assert!(table(&rows, true).contains("1,798,765,432,001,002"));
 }

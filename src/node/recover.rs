@@ -70,7 +70,7 @@ pub struct RecoveryPlan {
     pub snapshot: Option<LogId>,
     /// The highest index known to be committed; later entries may have been.
     pub committed: LogIndex,
-    /// The entry that the new cluster's state reflects.
+    /// The last entry of the old cluster that the new cluster's state reflects.
     pub last: LogId,
     /// Digest of that state.
     pub digest: u128,

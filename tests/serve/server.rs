@@ -59,7 +59,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
     old.add_settings(1, &backups);
     new.add_settings(1, &backups);
-    new.add_settings(1, "[raft]\nstart_above_term = 700\n");
+    new.add_settings(1, "[raft]\nstart_above_term = 70_000_000_000_000\n");
     let server = host(&old).start().await.expect("started");
     assert!(put(&server, "a").await);
     // A second server is refused before it touches the store.
@@ -80,7 +80,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     operate(&new, &format!("backup restore-node nightly --cluster {cluster}")).await;
     assert!(!put(&server, "a").await);
     assert_eq!(nodes.try_iter().count(), 2, "each node gets the services");
-    assert!(term(&server).await > 700);
+    assert!(term(&server).await > 70_000_000_000_000);
     server.stop().await.expect("stopped");
     server.node().await.expect_err("it has stopped");
 }
@@ -137,7 +137,7 @@ async fn recovery_applies_the_entries_that_a_store_had_lost() {
     server.stop().await.expect("stopped");
 
     // The option raises the term, and then never lowers it.
-    for above in [5_000, 5_000, 1] {
+    for above in [seen + 5_000, seen + 5_000, 1] {
         let builder = host(&new).node_options(move |node| node.start_above_term(above));
         let server = builder.start().await.expect("started");
         let now = term(&server).await;

@@ -16,8 +16,8 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// The term. It rises with each leader, so other systems can use it as a fencing token. After a restore or a
-    /// recovery, that needs [`start_above_term`](crate::NodeBuilder::start_above_term).
+    /// The term. It rises with each leader, so other systems can use it as a fencing token. It also rises with
+    /// a restore or a recovery.
     pub fn term(&self) -> Term {
         self.term
     }

@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{RecoverError, SurvivingDirectory, Survivor};
 use crate::config::Cluster;
@@ -18,13 +19,18 @@ use crate::node::start::founding::{RECOVERED, mark};
 use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
-use crate::types::{ClusterId, HardState, LogId, Micros, NodeId, ReplicaId, Term, WriteId};
+use crate::types::{ClusterId, HardState, LogId, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::{Append, DirFiles, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, Write};
 
 /// The smallest segment size; the node sets its own when it starts.
 const SEGMENT: u64 = 8 << 20;
 const FOUNDED: WriteId = 1;
 const INSTALLED: WriteId = 2;
+/// Where a state that comes from no cluster begins. The core knows a seeded node by it.
+const SEEDED: LogId = LogId { term: 1, index: 1 };
+/// A later clock counts as this one, in the year 2112. That leaves as many indexes again below 2^53, up to which the
+/// floats of JSON and of metrics are exact.
+const LATEST_CLOCK: Micros = 1 << 52;
 
 /// A cluster to create, with its first member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,8 +80,11 @@ impl<S: StateMachine> Survivor<S> {
         self.directory.check(into.as_ref(), new)
     }
 
-    /// Creates `into`, the data directory of a single-node cluster, with the surviving state as a snapshot at
-    /// [`RecoveryPlan::last`](super::RecoveryPlan::last) and an empty log after it. The member gets a new incarnation.
+    /// Creates `into`, the data directory of a single-node cluster, with the surviving state as a snapshot and an empty
+    /// log after it. The member gets a new incarnation.
+    ///
+    /// The log begins above the old index and term, and at least at the wall clock: at its microseconds for the index,
+    /// and its milliseconds for the term. So it also repeats none of those that only the lost members had.
     ///
     /// # Errors
     /// As [`check`](Self::check), or if the directory cannot be written.
@@ -104,10 +113,10 @@ impl SurvivingDirectory {
         new: &NewCluster,
     ) -> Result<ReplicaId, RecoverError> {
         self.check(into, new)?;
+        let last = self.plan.last;
         let origin = Origin {
             state,
-            term: self.plan.term,
-            last: self.plan.last,
+            last: start_above(LogId::new(self.plan.term.max(last.term), last.index), SystemTime::now()),
             time_us: self.time_us,
             feature_level: self.configuration.feature_level,
             member: self.member().cloned().unwrap_or_default(),
@@ -123,7 +132,8 @@ pub struct SavedState<S> {
     pub machine: S,
     /// The cluster that it came from.
     pub cluster: ClusterId,
-    /// The last entry that it reflects.
+    /// The last entry that it reflects. The new log begins above it, unless this is entry 1.1 of the default
+    /// `cluster`, as with [`seed`].
     pub last: LogId,
     /// Log time there.
     pub time_us: Micros,
@@ -167,10 +177,10 @@ impl SavedState<()> {
         let mut versions = Versions::unpack(self.feature_level);
         versions.machine = stored.unwrap_or(versions.machine);
 
+        let is_seed = self.cluster == ClusterId::default() && self.last == SEEDED;
         let origin = Origin {
             state,
-            term: self.last.term,
-            last: self.last,
+            last: if is_seed { SEEDED } else { start_above(self.last, SystemTime::now()) },
             time_us: self.time_us,
             feature_level: versions.pack(),
             member: MemberInfo::default(),
@@ -226,18 +236,27 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
     let saved = SavedState {
         machine,
         cluster: ClusterId::default(),
-        last: LogId::new(1, 1),
+        last: SEEDED,
         time_us: 0,
         feature_level: oldest.pack(),
     };
     saved.found(&cluster.data_dir, &new)
 }
 
+/// The entry after which the log of a new cluster begins, if `old` is the last that is known of the old one.
+///
+/// The old cluster may have gone on from there, and so may an earlier restore of the same state. Only the clock is
+/// ahead of them all, since no cluster keeps up an entry in each microsecond or an election in each millisecond.
+pub(super) fn start_above(old: LogId, now: SystemTime) -> LogId {
+    let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let clock = since_epoch.as_micros().min(LATEST_CLOCK.into()) as Micros;
+    LogId::new(old.term.saturating_add(1).max(clock / 1000), old.index.saturating_add(1).max(clock))
+}
+
 /// The state that a new cluster starts with.
 struct Origin<'a> {
     state: &'a ReplicaState<dyn DynMachine>,
-    /// The last known term of the old cluster.
-    term: Term,
+    /// The entry of the new cluster that the state stands for.
     last: LogId,
     time_us: Micros,
     feature_level: u32,
@@ -268,7 +287,7 @@ impl Origin<'_> {
         let mut log = NewLog::open(dir, new)?;
         let me = ReplicaId::new(new.node, log.log.incarnation());
         let last = self.last;
-        let hard_state = HardState { term: self.term.max(last.term), voted_for: ReplicaId::default() };
+        let hard_state = HardState { term: last.term, voted_for: ReplicaId::default() };
         log.begin(me, hard_state)?;
 
         let text = "This cluster was made from saved state, so members of an earlier one do not stop it.";

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Barrier};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{NewCluster, RecoverError, SavedState, Survivor};
+use super::new_cluster::start_above;
+use super::{NewCluster, RecoverError, SavedState, Survivor, seed};
 use crate::core::{Configuration, MemberInfo};
 use crate::quic::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
@@ -69,6 +70,12 @@ fn survivor(dir: &Path) -> Result<Survivor<RouterStateMachine>, RecoverError> {
     Survivor::read(dir, RouterStateMachine::new())
 }
 
+/// The wall clock as a term and an index.
+fn clock() -> LogId {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    LogId::new(now.as_millis() as u64, now.as_micros() as u64)
+}
+
 fn refusal(dir: &Path) -> String {
     survivor(dir).expect_err("refused").to_string()
 }
@@ -117,20 +124,21 @@ async fn a_recovery_keeps_the_state_and_leaves_the_old_directory_unchanged() {
 
         let certs = certificates();
         let cluster = NewCluster::new(certs.ca.cluster(), 1);
+        let clock = clock();
         let me = found.found(&new, &cluster).expect("recovered");
         assert!(bytes(&old) == before, "the old directory is changed");
         assert!(!place.path("new.partial").exists());
         assert_ne!(me.incarnation, plan.replica.incarnation);
         let made = verify(&DirReader::open(&new).expect("opens"), false).expect("whole");
         assert_eq!((made.cluster, made.incarnation), (certs.ca.cluster(), me.incarnation));
-        assert_eq!((made.start, made.last), (plan.last, plan.last));
-        assert!(made.hard_state.term >= plan.term);
+        assert_eq!((made.last, made.hard_state.term), (made.start, made.start.term));
+        assert!(made.start.term >= clock.term && made.start.index >= clock.index, "{}", made.start);
 
         let node = place.start("new", &certs).await;
         let state = node.state().await;
         assert_eq!(state.services.len(), services as usize);
         node.propose(RouterCommand::Noop).await.expect("applied");
-        assert!(node.applied_index() > plan.last.index);
+        assert!(node.applied_index() > made.start.index);
         node.shutdown().await;
     }
 }
@@ -295,7 +303,7 @@ fn skips_are_kept_and_uncertain_entries_are_listed() {
     let me = found.found(&new, &cluster).expect("recovered");
     let again = survivor(&new).expect("whole");
     let (index, members) = &again.plan().members;
-    assert_eq!((*index, members.len()), (4, 1));
+    assert_eq!((*index, members.len()), (again.plan().last.index, 1));
     assert_eq!((members[0].replica, &*members[0].peer_address), (me, "host-7:1"));
     assert!(again.plan().skipped.is_empty() && again.plan().uncertain().is_none());
 }
@@ -356,4 +364,41 @@ fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
         let whole = Survivor::read(&into, RouterStateMachine::new()).expect("whole");
         assert_eq!(Some(whole.plan().replica), made[0].as_ref().ok().copied());
     }
+}
+
+#[test]
+fn a_new_log_begins_above_the_old_figures_whatever_the_clock_shows() {
+    let old = LogId::new(7, 900);
+    let after = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+    assert_eq!(start_above(old, after(1_800_000_000)), LogId::new(1_800_000_000_000, 1_800_000_000_000_000));
+    assert_eq!(start_above(old, UNIX_EPOCH - Duration::from_secs(1)), LogId::new(8, 901));
+    assert_eq!(start_above(LogId::new(1 << 47, 900), after(1)), LogId::new((1 << 47) + 1, 1_000_000));
+    assert_eq!(start_above(old, after(1 << 40)).index, 1 << 52);
+}
+
+#[test]
+fn a_second_restore_is_ahead_of_the_first_and_only_a_seed_begins_at_the_first_entry() {
+    let place = Place::new();
+    let start_of = |name| survivor(&place.path(name)).expect("whole").plan().log_start;
+    let restore = |name| {
+        let saved = SavedState {
+            machine: RouterStateMachine::new(),
+            cluster: ClusterId([1; 16]),
+            last: LogId::new(1, 1),
+            time_us: 0,
+            feature_level: 1,
+        };
+        saved.found(place.path(name), &NewCluster::new(place.certs.ca.cluster(), 1)).expect("founded");
+        start_of(name)
+    };
+
+    let first = restore("first");
+    // No election is faster.
+    std::thread::sleep(Duration::from_millis(1));
+    let second = restore("second");
+    assert!(second.term > first.term && second.index > first.index, "{second} after {first}");
+
+    let cluster = Cluster::single(place.path("seeded"), place.certs.credentials(1).expect("credentials"));
+    seed(RouterStateMachine::new(), &cluster.advertise("host-1:1")).expect("seeded");
+    assert_eq!(start_of("seeded"), LogId::new(1, 1));
 }

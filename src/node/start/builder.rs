@@ -223,11 +223,11 @@ impl NodeBuilder {
         self
     }
 
-    /// Makes a restored, recovered or seeded cluster lead in terms above `term`, which may be at most 2^47.
+    /// Makes a seeded, restored or recovered cluster lead in terms above `term`, which may be at most 2^47.
     ///
-    /// Such a cluster continues from the term of its backup or directory, so it may repeat terms of the old cluster. If
-    /// other systems use [terms](crate::Leadership::term) as fencing tokens, pass the highest that they have seen. Set
-    /// it on the first node, before that has other voters. It does nothing once the term is higher, so it can stay.
+    /// A seeded cluster begins at term 1, and the others at the milliseconds of the wall clock. If other systems have
+    /// seen higher [terms](crate::Leadership::term) as fencing tokens, pass the highest. Set it on the first node,
+    /// before that has other voters. It does nothing once the term is higher, so it can stay.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
