@@ -205,6 +205,27 @@ fn the_page_restores_a_backup_also_with_auto_join_and_with_single() {
 }
 
 #[test]
+fn only_the_lowest_id_of_the_list_restores_but_any_node_recovers() {
+    let _guard = common::waiting_guard();
+    let mut machines = Machines::new(2, "");
+    machines.back_up();
+    machines.change_settings();
+    let restore = &machines.commands("Restoring a backup", 2)[0];
+    for command in [restore, &format!("{restore} --dry-run")] {
+        let said = refused(machines.run(command));
+        assert!(said.contains("which is node 1") && said.contains("take the lower ids out"), "{said}");
+    }
+    assert!(!machines.site.path("state-2/data-2").exists());
+    succeeded(machines.run("recover state-2/data -c node-2.toml --into recovered --yes"));
+
+    let mut settings: toml::Table = fs::read_to_string(machines.site.config(2)).expect("read").parse().expect("TOML");
+    settings["peers"]["list"].as_array_mut().expect("a list").remove(0);
+    fs::write(machines.site.config(2), settings.to_string()).expect("written");
+    succeeded(machines.run(restore));
+    assert_eq!(machines.member_in("state-2/data-2").0, 2);
+}
+
+#[test]
 fn the_page_keeps_what_only_the_newest_copy_of_the_volumes_has() {
     let _guard = common::waiting_guard();
     let mut machines = Machines::new(3, "");

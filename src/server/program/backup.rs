@@ -41,7 +41,8 @@ pub(crate) struct FileArgs {
 ///
 /// The new cluster starts with one member and the state of the backup. It needs a new name or new certificates, so
 /// that members of the old cluster cannot connect to it. Restore on one node only, start it, and add the other nodes
-/// with empty directories. Everything is verified before anything is written, and nothing is overwritten.
+/// with empty directories. With --config, that node must have the lowest id in its list. Everything is verified before
+/// anything is written, and nothing is overwritten.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft backup restore nightly-1.snapshot --config node.toml\n  \
@@ -144,7 +145,17 @@ impl RestoreArgs {
             client_endpoint: self.client_endpoint.as_deref(),
         };
         let member = flags.member(host, None).await?.expect("clap requires the settings or all flags");
-        let FirstMember { data_dir, mut new, single_listener } = member;
+        let FirstMember { data_dir, mut new, single_listener, lowest_listed } = member;
+
+        // Other systems are restored on every node. Here each of them would then lead a cluster of its own.
+        let node = new.node;
+        if let Some(lowest) = lowest_listed.filter(|lowest| *lowest < node) {
+            return Err(Failure::new(format!(
+                "restore on one node only, which is node {lowest}, the lowest id in [peers] list: node {node} starts \
+                 with an empty directory, and gets the state when you add it. To restore on node {node} instead of \
+                 node {lowest}, take the lower ids out of its list for this command"
+            )));
+        }
 
         // A backup has no addresses to fall back on.
         new.peer_address = new.peer_address.or(single_listener);

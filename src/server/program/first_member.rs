@@ -33,6 +33,8 @@ pub(super) struct FirstMember {
     pub(super) new: NewCluster,
     /// The listener of a node with `single`, which needs no address that can be dialled.
     pub(super) single_listener: Option<String>,
+    /// The lowest id in the list of the settings, if they have one.
+    pub(super) lowest_listed: Option<NodeId>,
 }
 
 impl Flags<'_> {
@@ -47,7 +49,7 @@ impl Flags<'_> {
 
         let credentials = Credentials::load(&CredentialFiles::in_dir(certs, node))?;
         let new = self.cluster_of(&credentials);
-        Ok(Some(FirstMember { data_dir: data_dir.to_owned(), new, single_listener: None }))
+        Ok(Some(FirstMember { data_dir: data_dir.to_owned(), new, single_listener: None, lowest_listed: None }))
     }
 
     async fn member_with_settings(&self, host: &Host, file: &Path) -> Result<FirstMember, Failure> {
@@ -78,6 +80,7 @@ impl Flags<'_> {
             data_dir: self.data_dir.map_or(config.node.data_dir, Path::to_owned),
             new,
             single_listener: config.peers.single.then_some(config.peers.listen),
+            lowest_listed: config.peers.list.iter().map(|peer| peer.id).min(),
         })
     }
 
