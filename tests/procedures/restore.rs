@@ -322,6 +322,39 @@ fn flags_override_the_settings_which_only_a_flag_selects() {
     assert_eq!(made_by(restore, "--node 2", "etc/made").0, 2);
 }
 
+#[test]
+fn a_variable_that_names_another_directory_than_the_file_is_refused_unless_a_flag_settles_it() {
+    let _guard = common::waiting_guard();
+    let mut machines = Machines::new(1, "");
+    machines.back_up();
+    machines.change_settings();
+    let site = &machines.site;
+    std::os::unix::fs::symlink("state-1", site.path("link")).expect("linked");
+    let settings = fs::read_to_string(site.config(1)).expect("read");
+    let without_dir: Vec<_> = settings.lines().filter(|line| !line.starts_with("data_dir")).collect();
+    fs::write(site.path("without.toml"), without_dir.join("\n")).expect("written");
+
+    for (command, flag) in [("backup restore nightly-1.snapshot", "--data-dir"), ("recover state-1/data --yes", "--into")] {
+        for variable in ["DATA_DIR", "CONVEYOR_RAFT__NODE__DATA_DIR"] {
+            let run = |dir: &str, flags: &str| {
+                machines.command(&format!("{command} {flags}")).env(variable, site.path(dir)).output().expect("it runs")
+            };
+            let said = refused(run("other", "-c node-1.toml"));
+            assert!([variable, "state-1/data-2", flag].iter().all(|word| said.contains(word)), "{said}");
+            assert!(!site.path("other").exists() && !site.path("state-1/data-2").exists());
+
+            for (dir, flags, made) in [
+                ("other", &*format!("-c node-1.toml {flag} chosen"), "chosen"),
+                ("link/data-2/", "-c node-1.toml", "state-1/data-2"),
+                ("other", "-c without.toml", "other"),
+            ] {
+                succeeded(run(dir, flags));
+                fs::remove_dir_all(site.path(made)).expect("it was made");
+            }
+        }
+    }
+}
+
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Invoices {
     invoices: BTreeMap<u32, String>,

@@ -40,6 +40,9 @@ pub(crate) struct Config {
     /// A sentence about each key of the file that a variable without our prefix overrides.
     #[serde(skip)]
     pub(crate) overrides: Vec<String>,
+    /// The data directory that the file names, even if a variable or a flag overrides it.
+    #[serde(skip)]
+    pub(crate) data_dir_of_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -90,7 +90,12 @@ pub(super) fn load(
 
     let (mut config, origins) = parse(settings, secret, &source, file.and_then(Path::parent))?;
     config.overrides = file.map(|file| overrides(file, &table, &config, &origins)).unwrap_or_default();
+    config.data_dir_of_file = file.and_then(|file| data_dir_in(file, &table));
     Ok((config, origins))
+}
+
+fn data_dir_in(file: &Path, table: &Table) -> Option<PathBuf> {
+    Some(file.parent()?.join(table.get("node")?.get("data_dir")?.as_str()?))
 }
 
 /// A sentence about each key of the file that `DATA_DIR` or `GRPC_PORT` has changed. Those variables may be meant for

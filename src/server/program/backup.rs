@@ -139,6 +139,7 @@ impl RestoreArgs {
         let flags = Flags {
             config: self.config.as_deref(),
             data_dir: self.data_dir.as_deref(),
+            data_dir_flag: "--data-dir",
             certs: self.certs.as_deref(),
             node: self.node,
             address: self.address.as_deref(),

@@ -9,7 +9,7 @@ use crate::node::addresses::listed_address;
 use crate::node::recover::NewCluster;
 use crate::quic::{CredentialFiles, Credentials};
 use crate::server::certificates::Certificates;
-use crate::server::config::{Config, ServeArgs, UNIX, resolve};
+use crate::server::config::{Config, Origins, ServeArgs, UNIX, resolve};
 use crate::server::edge_options;
 use crate::server::failure::Failure;
 use crate::server::host::Host;
@@ -20,6 +20,8 @@ use crate::types::NodeId;
 pub(super) struct Flags<'a> {
     pub(super) config: Option<&'a Path>,
     pub(super) data_dir: Option<&'a Path>,
+    /// The name of the flag for `data_dir`.
+    pub(super) data_dir_flag: &'static str,
     pub(super) certs: Option<&'a Path>,
     pub(super) node: Option<NodeId>,
     pub(super) address: Option<&'a str>,
@@ -53,7 +55,10 @@ impl Flags<'_> {
     }
 
     async fn member_with_settings(&self, host: &Host, file: &Path) -> Result<FirstMember, Failure> {
-        let (config, _) = host.load(ServeArgs::of_file(file, self.node, self.data_dir))?;
+        let (config, origins) = host.load(ServeArgs::of_file(file, self.node, self.data_dir))?;
+        if self.data_dir.is_none() {
+            check_data_dir(file, &config, &origins, self.data_dir_flag)?;
+        }
         let node = node_id(&config)?;
 
         let credentials = match self.certs {
@@ -91,6 +96,34 @@ impl Flags<'_> {
             ..NewCluster::new(credentials.cluster(), credentials.node())
         }
     }
+}
+
+/// Refuses a variable that leads away from the file's data directory. The node may run without that variable, and would
+/// then start empty.
+fn check_data_dir(file: &Path, config: &Config, origins: &Origins, flag: &str) -> Result<(), Failure> {
+    let chosen = &config.node.data_dir;
+    let other = config.data_dir_of_file.as_ref().filter(|of_file| resolved(of_file) != resolved(chosen));
+    let (Some(of_file), Some(variable)) = (other, origins.get(&("node".to_owned(), "data_dir".to_owned()))) else {
+        return Ok(());
+    };
+    Err(Failure::new(format!(
+        "the variable {variable} names the data directory {}, but {} names {}: unset the variable, or give the \
+         directory that the node will use with {flag}",
+        chosen.display(),
+        file.display(),
+        of_file.display()
+    )))
+}
+
+/// The absolute path without symbolic links, as far as it exists.
+pub(super) fn resolved(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let through = |existing: &Path| {
+        let mut real = existing.canonicalize().ok()?;
+        real.extend(path.strip_prefix(existing).ok()?);
+        Some(real)
+    };
+    path.ancestors().find_map(through).unwrap_or_else(|| path.clone())
 }
 
 /// The address that the settings give the node for its peers.

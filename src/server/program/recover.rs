@@ -193,6 +193,7 @@ async fn target(
     let flags = Flags {
         config: args.config.as_deref(),
         data_dir: args.into.as_deref(),
+        data_dir_flag: "--into",
         certs: args.certs.as_deref(),
         node: args.node,
         address: args.address.as_deref(),
