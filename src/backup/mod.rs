@@ -8,6 +8,7 @@
 
 mod automatic;
 mod compression;
+mod data_files;
 mod error;
 mod format;
 mod id;
@@ -16,6 +17,7 @@ mod listing;
 mod partial;
 mod restore;
 mod store;
+mod take_up;
 #[cfg(test)]
 mod tests;
 mod uploads;
@@ -29,10 +31,11 @@ pub use format::{BackupInfo, FORMAT_VERSION};
 pub use id::{BackupId, BackupIdError};
 pub use job::{CancelOnDrop, Job};
 pub use listing::{Damaged, Listed, Listing};
-#[cfg(feature = "server")]
-pub(crate) use restore::replace_blank;
-pub use restore::{RestoreError, Waiting, restored_directory, take_up};
+pub use restore::{RestoreError, Waiting, restored_directory};
 pub use store::{BackupReader, BackupStore};
+#[cfg(feature = "server")]
+pub(crate) use take_up::replace_blank;
+pub use take_up::take_up;
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]
 pub(crate) use verify::{UnreadableState, verify_file_into};

@@ -2,23 +2,23 @@
 //!
 //! [`Verified::found`] creates the data directory of its first member. A node that waits with an empty directory
 //! (`join = true`) can become that member too: its new directory is made complete at [`restored_directory`], and
-//! [`take_up`] puts it in place before the next start. After a crash the node is either blank or complete.
+//! [`take_up`](super::take_up) puts it in place before the next start. After a crash the node is either blank or complete.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::data_files::{Obstacle, obstacle};
 use super::format::BackupInfo;
 use super::job::Job;
 use super::verify::Verified;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::recover::{NewCluster, RecoverError, SavedState, aside, is_blank};
+use crate::node::recover::{NewCluster, RecoverError, SavedState};
+use crate::node::start::foreign_files::foreign_file;
 use crate::node::untyped::machine::DynMachine;
-use crate::snapshot::last_of;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
-use crate::wal::{DirReader, META_FILE, OpenError, is_segment};
 
 /// Why a backup cannot be restored, or a restored directory not be put in place.
 ///
@@ -38,6 +38,17 @@ pub enum RestoreError {
         restored: PathBuf,
         /// The directory to replace.
         data_dir: PathBuf,
+    },
+    /// A restored directory waits, but cannot be put in place without a risk to other data. Nothing was changed.
+    #[error(
+        "{} is not taken up as the data directory, and nothing was changed: {why}. To do without it, move it away",
+        .restored.display()
+    )]
+    Blocked {
+        /// The restored directory.
+        restored: PathBuf,
+        /// The cause, and its cure.
+        why: String,
     },
     /// An error of the file system.
     #[error("{}: {source}", .path.display())]
@@ -64,17 +75,28 @@ impl<S: StateMachine> Verified<S> {
     /// Checks the arguments of [`found`](Self::found). Changes nothing.
     ///
     /// # Errors
-    /// If the cluster is the backup's own, or `into` is in use.
+    /// If the cluster is the backup's own, or `into` is in use or may hold a store.
     pub fn check(&self, into: &Path, new: &NewCluster) -> Result<(), RestoreError> {
-        self.info.check_restore(into, new)
+        self.check_place(into, new).map(drop)
+    }
+
+    fn check_place(&self, into: &Path, new: &NewCluster) -> Result<PathBuf, RestoreError> {
+        let place = self.info.check_restore(into, new)?;
+        // The first start replaces the content of the store, and only the caller knows which of the files that is.
+        if S::ON_DISK
+            && let Some(file) = foreign_file(into, false)
+        {
+            return Err(RecoverError::Exists(into.join(file)).into());
+        }
+        Ok(place)
     }
 
     /// Creates `into`, the data directory of a new cluster with one member. It may exist already as an empty mount
     /// point, or as a symbolic link to an empty directory.
     ///
-    /// In those two cases the new directory waits within `into`. **Call [`take_up`] after this and before you start the
-    /// node or open its store**, or the node starts blank. That call does nothing in other cases, so make it before
-    /// every start. A node of the module `server` does so by itself.
+    /// In those two cases the new directory waits within `into`. **Call [`take_up`](super::take_up) after this and
+    /// before you start the node or open its store.** That call does nothing in other cases, so make it before every
+    /// start. A node of the module `server` does so by itself.
     ///
     /// # Errors
     /// Those of [`check`](Self::check), or if the directory cannot be written.
@@ -87,21 +109,24 @@ impl<S: StateMachine> Verified<S> {
     /// # Errors
     /// Those of [`found`](Self::found).
     pub fn found_for(self, into: &Path, new: &NewCluster, job: &Job) -> Result<ReplicaId, RestoreError> {
-        self.info.found(&mut ReplicaState::new(self.machine), into, new, job)
+        let place = self.check_place(into, new)?;
+        self.info.found(&mut ReplicaState::new(self.machine), &place, new, job)
     }
 }
 
 impl BackupInfo {
-    /// [`Verified::check`] for any state machine.
-    pub(crate) fn check_restore(&self, into: &Path, new: &NewCluster) -> Result<(), RestoreError> {
-        Ok(new.check(self.cluster, &new_directory(into))?)
+    /// [`Verified::check`] for any state machine. Returns the place at which the new directory is to be made.
+    pub(crate) fn check_restore(&self, into: &Path, new: &NewCluster) -> Result<PathBuf, RestoreError> {
+        let place = new_directory(into)?;
+        new.check(self.cluster, &place)?;
+        Ok(place)
     }
 
-    /// [`Verified::found_for`] for any `state` that this backup was restored into.
+    /// Creates the directory `place`, which must not exist, from any `state` that this backup was restored into.
     pub(crate) fn found(
         &self,
         state: &mut ReplicaState<dyn DynMachine>,
-        into: &Path,
+        place: &Path,
         new: &NewCluster,
         job: &Job,
     ) -> Result<ReplicaId, RestoreError> {
@@ -113,7 +138,7 @@ impl BackupInfo {
             feature_level: self.feature_level,
         };
         let job = job.clone();
-        Ok(saved.found_at(state, &new_directory(into), new, &mut move |bytes| job.step(bytes))?)
+        Ok(saved.found_at(state, place, new, &mut move |bytes| job.step(bytes))?)
     }
 }
 
@@ -124,23 +149,26 @@ pub fn restored_directory(data_dir: &Path) -> PathBuf {
 }
 
 /// Where to create the data directory `into`.
-fn new_directory(into: &Path) -> PathBuf {
-    if stays_in_place(into) && !has_data(into) { restored_directory(into) } else { into.to_owned() }
-}
-
-/// Whether a directory has a log or the remains of one, which a start on the restored log would destroy.
-fn has_data(dir: &Path) -> bool {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names = entries.flat_map(|entry| entry.file_name().into_string());
-    names.any(|name| name == META_FILE || is_segment(&name) || last_of(&name).is_some())
+fn new_directory(into: &Path) -> Result<PathBuf, RestoreError> {
+    if !stays_in_place(into) {
+        return Ok(into.to_owned());
+    }
+    match obstacle(into).map_err(io_error(into))? {
+        None => Ok(restored_directory(into)),
+        Some(Obstacle::Store(store)) => Err(RecoverError::Exists(store).into()),
+        Some(Obstacle::Log(_)) => Err(RecoverError::Exists(into.to_owned()).into()),
+    }
 }
 
 /// Whether a restore must keep the directory and replace its content. A mount point cannot be renamed, and a directory
 /// in the place of a link would be on another disk than the operator has chosen.
 fn stays_in_place(dir: &Path) -> bool {
+    is_link(dir) && dir.is_dir() || is_mounted(dir)
+}
+
+pub(super) fn is_link(path: &Path) -> bool {
     // A trailing slash would follow the link.
-    let is_link = dir.components().as_path().is_symlink();
-    is_link && dir.is_dir() || is_mounted(dir)
+    path.components().as_path().is_symlink()
 }
 
 /// Whether a path is a mount point. Bind mounts of the same file system are only known to Linux 5.8 and later.
@@ -155,131 +183,9 @@ fn is_mounted(path: &Path) -> bool {
     path.parent().is_some_and(|parent| device(parent) != device(&path))
 }
 
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
     let path = path.to_owned();
     move |source| RestoreError::Io { path, source }
-}
-
-/// Puts a restored directory in place of the blank one at `data_dir`, and removes one that a crash left incomplete.
-/// Returns whether there was one. Call it before the node starts. `machine` is not used.
-///
-/// If `data_dir` is a symbolic link to a member's directory, this does nothing and returns `false`.
-///
-/// # Errors
-/// If the directory at `data_dir` is not blank or in use, or on an error of the file system.
-pub fn take_up<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
-    drop(machine);
-    replace_blank(data_dir)
-}
-
-/// [`take_up`] before there is a state machine, whose store may lie in the directory.
-pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
-    let restored = restored_directory(data_dir);
-    let begun = aside(&restored);
-    let exists = |path: &Path| path.try_exists().map_err(io_error(path));
-    let within = restored.starts_with(data_dir);
-    // No restore waits in a member's directory. Within a link, the operator may have had these names all along.
-    let is_members_link = || -> Result<bool, RestoreError> {
-        Ok(within && exists(&data_dir.join(META_FILE))? && !is_mounted(data_dir) && may_be_member(data_dir)?)
-    };
-
-    if begun.is_dir() && !is_in_use(data_dir) && !is_members_link()? {
-        fs::remove_dir_all(&begun).map_err(io_error(&begun))?;
-    }
-
-    if !exists(&restored)? || restored.is_file() || is_members_link()? {
-        return Ok(false);
-    }
-
-    let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
-    // The blank one was replaced, and a crash left an empty directory behind.
-    let is_done = within && !exists(&restored.join(META_FILE))?;
-    if is_done && fs::read_dir(&restored).map_err(io_error(&restored))?.next().is_some() {
-        // No restore leaves files without a log, so these are the operator's.
-        return Ok(false);
-    }
-    if has_log && !is_blank(data_dir)? && !is_done {
-        let data_dir = data_dir.to_owned();
-        return Err(RestoreError::NotBlank { restored, data_dir });
-    }
-
-    if within {
-        replace_content(data_dir, &restored).map_err(io_error(data_dir))?;
-        return Ok(true);
-    }
-
-    if exists(data_dir)? {
-        let kept = beside(data_dir, "blank");
-        if exists(&kept)? {
-            // A blank directory holds nothing but the identity of a replica that was never a member.
-            fs::remove_dir_all(&kept).map_err(io_error(&kept))?;
-        }
-        fs::rename(data_dir, &kept).map_err(io_error(data_dir))?;
-    }
-    fs::rename(&restored, data_dir).map_err(io_error(&restored))?;
-
-    let parent = match data_dir.parent() {
-        Some(parent) if parent != Path::new("") => parent,
-        _ => Path::new("."),
-    };
-    sync_dir(parent).map_err(io_error(parent))?;
-    Ok(true)
-}
-
-/// A damaged log is left for the start to judge, which may have been told to distrust the page cache.
-fn may_be_member(data_dir: &Path) -> Result<bool, RecoverError> {
-    match is_blank(data_dir) {
-        Err(RecoverError::Damaged(_)) => Ok(true),
-        blank => blank.map(|blank| !blank),
-    }
-}
-
-/// Replaces the blank log in `data_dir` by that in `restored`, a directory within it. Each step is durable before the
-/// next, and a call after a crash continues: the old META is removed after all else of the blank log, and the new one
-/// arrives after all else of the new log.
-fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
-    let old = data_dir.join(META_FILE);
-    let new = restored.join(META_FILE);
-    if !new.try_exists()? {
-        return fs::remove_dir_all(restored);
-    }
-
-    if old.try_exists()? {
-        for entry in fs::read_dir(data_dir)? {
-            let entry = entry?;
-            // A blank log has no complete snapshot, so other names with "snap-" may be the operator's backups.
-            let prefixes = ["seg-", "pool-", "snap-receiving-", "HINT"];
-            let name = entry.file_name().into_string().unwrap_or_default();
-            if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        sync_dir(data_dir)?;
-        fs::remove_file(&old)?;
-        sync_dir(data_dir)?;
-    }
-
-    for entry in fs::read_dir(restored)? {
-        let name = entry?.file_name();
-        if name != META_FILE {
-            fs::rename(restored.join(&name), data_dir.join(&name))?;
-        }
-    }
-    sync_dir(data_dir)?;
-
-    fs::rename(&new, &old)?;
-    sync_dir(data_dir)?;
-    fs::remove_dir_all(restored)
-}
-
-fn sync_dir(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
-/// Whether a node runs there, which may be creating the directory that replaces its own.
-fn is_in_use(data_dir: &Path) -> bool {
-    let locked = DirReader::open(data_dir).and_then(|dir| dir.lock().map(drop));
-    matches!(locked, Err(OpenError::Locked { .. }))
 }
 
 fn beside(path: &Path, what: &str) -> PathBuf {
@@ -293,8 +199,6 @@ fn beside(path: &Path, what: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::FEATURES;
-    use crate::types::{ClusterId, LogId};
 
     #[test]
     fn a_mount_point_is_told_from_a_directory() {
@@ -313,119 +217,24 @@ mod tests {
         let link = dir.path().join("data");
         std::os::unix::fs::symlink("disk", &link).expect("linked");
         // The disk may not be mounted yet, so a link that leads nowhere is refused like any name that is taken.
-        assert_eq!(new_directory(&link), link);
+        assert_eq!(new_directory(&link).ok().as_ref(), Some(&link));
 
         fs::create_dir(dir.path().join("disk")).expect("made");
         for spelling in ["data", "data/", "data/."] {
             let data_dir = dir.path().join(spelling);
             assert_eq!(restored_directory(&data_dir), link.join("restored"), "{spelling}");
-            assert_eq!(new_directory(&data_dir), link.join("restored"), "{spelling}");
+            assert_eq!(new_directory(&data_dir).ok(), Some(link.join("restored")), "{spelling}");
         }
 
         fs::write(link.join("snap-monday.backup"), "a backup").expect("written");
-        assert_eq!(new_directory(&link), link.join("restored"));
+        fs::create_dir_all(link.join("store/lost+found")).expect("made");
+        assert_eq!(new_directory(&link).ok(), Some(link.join("restored")));
 
         // A log that has lost a file may still hold the only copy of commands.
-        for name in [META_FILE, "seg-0000000000000001.wal", "snap-0000000000000002-000000000002"] {
+        for name in ["META", "seg-0000000000000001.wal", "snap-0000000000000002-000000000002", "store/ledger.db"] {
             fs::write(link.join(name), "data").expect("written");
-            assert_eq!(new_directory(&link), link, "{name}");
+            assert!(matches!(new_directory(&link), Err(RestoreError::Found(RecoverError::Exists(_)))), "{name}");
             fs::remove_file(link.join(name)).expect("removed");
-        }
-    }
-
-    #[test]
-    fn a_start_removes_a_directory_named_restored_only_if_it_is_empty() {
-        let dir = tempfile::tempdir().expect("directory");
-        let link = dir.path().join("data");
-        let notes = dir.path().join("disk/restored/notes");
-        fs::create_dir_all(&notes).expect("made");
-        std::os::unix::fs::symlink("disk", &link).expect("linked");
-
-        assert!(!replace_blank(&link).expect("nothing waits") && notes.exists());
-        fs::remove_dir(notes).expect("removed");
-        assert!(replace_blank(&link).expect("finished") && !link.join("restored").exists());
-    }
-
-    #[test]
-    fn a_member_in_a_link_starts_beside_whatever_is_named_restored() {
-        let dir = tempfile::tempdir().expect("directory");
-        let found = |name: &str| {
-            let saved = SavedState {
-                machine: crate::RouterStateMachine::new(),
-                cluster: ClusterId([1; 16]),
-                last: LogId::new(1, 1),
-                time_us: 0,
-                feature_level: FEATURES.0,
-            };
-            let peer_address = Some("127.0.0.1:1".to_owned());
-            let new = NewCluster { peer_address, ..NewCluster::new(ClusterId([2; 16]), 1) };
-            saved.found(dir.path().join(name), &new).expect("founded");
-        };
-        let link = dir.path().join("data");
-        std::os::unix::fs::symlink("disk", &link).expect("linked");
-        let restored = link.join("restored");
-
-        fs::create_dir(dir.path().join("disk")).expect("made");
-        fs::write(&restored, "on Monday").expect("written");
-        fs::write(aside(&restored), "on Sunday").expect("written");
-        assert!(!replace_blank(&link).expect("a new node leaves files alone"));
-
-        fs::remove_dir_all(dir.path().join("disk")).expect("removed");
-        found("disk");
-        fs::write(&restored, "on Monday").expect("written");
-        assert!(!replace_blank(&link).expect("a file is left alone"));
-
-        fs::remove_file(&restored).expect("removed");
-        found("disk/restored");
-        fs::create_dir(aside(&restored)).expect("made");
-        assert!(!replace_blank(&link).expect("a rehearsal is left alone") && restored.join(META_FILE).exists());
-        assert!(aside(&restored).exists());
-
-        for entry in fs::read_dir(&link).expect("listed").flatten() {
-            if entry.file_name().to_str().is_some_and(is_segment) {
-                fs::remove_file(entry.path()).expect("removed");
-            }
-        }
-        assert!(matches!(is_blank(&link), Err(RecoverError::Damaged(_))));
-        assert!(!replace_blank(&link).expect("the start judges the damage"));
-        assert!(restored.join(META_FILE).exists() && aside(&restored).exists());
-    }
-
-    /// A mount point cannot be renamed, so a restore replaces its content.
-    #[test]
-    fn the_log_in_a_mount_point_is_replaced_after_a_crash_at_any_step() {
-        let old = ["HINT", "pool-1", "seg-1", "snap-receiving-1.partial", "META"];
-        let new = ["HINT", "LOCK", "seg-1", "snap-7", "META"];
-        for crash in 0..=old.len() + new.len() {
-            let dir = tempfile::tempdir().expect("directory");
-            let (data, restored) = (dir.path(), dir.path().join("restored"));
-            fs::create_dir(&restored).expect("made");
-            fs::create_dir(data.join("lost+found")).expect("made");
-            fs::write(data.join("snap-monday.backup"), "new").expect("written");
-            for name in old {
-                fs::write(data.join(name), "old").expect("written");
-            }
-            for name in new {
-                fs::write(restored.join(name), "new").expect("written");
-            }
-
-            for name in &old[..crash.min(old.len())] {
-                fs::remove_file(data.join(name)).expect("removed");
-            }
-            for name in &new[..crash.saturating_sub(old.len())] {
-                fs::rename(restored.join(name), data.join(name)).expect("moved");
-            }
-
-            replace_content(data, &restored).expect("replaced");
-
-            let names = fs::read_dir(data).expect("names").map(|entry| entry.expect("entry").file_name());
-            let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
-            names.sort();
-            assert_eq!(names, ["HINT", "LOCK", "META", "seg-1", "snap-7", "snap-monday.backup"], "{crash}");
-            for name in names {
-                let text = fs::read_to_string(data.join(name)).expect("read");
-                assert_eq!(text, "new", "{crash}");
-            }
         }
     }
 }

@@ -47,9 +47,9 @@ use crate::types::{ClusterId, Entry, LogId, LogIndex, Micros, ReplicaId, Term};
 use crate::wal::{DirReader, Files, OfflineLog, Verified};
 
 pub use error::RecoverError;
-#[cfg(feature = "backup")]
-pub(crate) use new_cluster::aside;
 pub use new_cluster::{NewCluster, SavedState, seed};
+#[cfg(feature = "backup")]
+pub(crate) use new_cluster::{aside, parent};
 
 /// The contents of a surviving directory, and the state that a recovery would start with.
 #[derive(Clone, Debug)]
@@ -207,16 +207,6 @@ impl SurvivingDirectory {
         let same = self.configuration.members().find(|member| member.replica == me);
         same.or_else(|| self.configuration.member(me.node))
     }
-}
-
-/// Whether the replica in a directory that no process uses has never been a member.
-#[cfg(feature = "backup")]
-pub(crate) fn is_blank(dir: &Path) -> Result<bool, RecoverError> {
-    let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
-    let _lock = files.lock().map_err(RecoverError::of)?;
-    let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
-    let snapshots = SnapshotFolder::new(&files).list().map_err(RecoverError::io("listing the snapshots"))?;
-    Ok(log.verified.last.index == 0 && snapshots.is_empty())
 }
 
 /// Where the state of a store on disk is, if the log continues from there. Otherwise a snapshot has to replace it.

@@ -105,7 +105,8 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     // After the host's changes, which may replace all options of the log.
     builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
     builder.is_start_logged = true;
-    let replica = open(host, config).await?;
+    let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
+    let replica = open(host, config, owner).await?;
     let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;
     opened();
 
@@ -159,12 +160,12 @@ pub(super) async fn release(store: Option<ReleaseStore>) {
 }
 
 /// Puts a restored data directory in place, and makes the state machine. Both may block.
-async fn open(host: &Host, config: &Config) -> Result<AnyReplica, Failure> {
+async fn open(host: &Host, config: &Config, owner: LogIdentity) -> Result<AnyReplica, Failure> {
     let machines = Arc::clone(&host.machines);
     let dir = config.node.data_dir.clone();
     let span = tracing::Span::current();
     let open = move || {
-        if replace_blank(&dir)? {
+        if replace_blank(&dir, Some(owner))? {
             tracing::info!("the data directory was replaced by the restored one");
         }
         Ok(machines.of_node(&dir)?)

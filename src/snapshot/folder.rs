@@ -15,7 +15,7 @@ use crate::wal::Files;
 const PREFIX: &str = "snap-";
 /// The snapshot that this node is writing.
 const WRITING: &str = "snap-writing.partial";
-pub(super) const RECEIVING: &str = "snap-receiving-";
+const RECEIVING: &str = "snap-receiving-";
 /// The stream that a store has exported for peers.
 pub(super) const EXPORTED: &str = "snap-export-";
 const PARTIAL: &str = ".partial";
@@ -36,6 +36,22 @@ pub(crate) fn last_of(name: &str) -> Option<LogId> {
 /// The name of a snapshot that is being received.
 pub(super) fn partial_of(id: u128) -> String {
     format!("{RECEIVING}{id:032x}{PARTIAL}")
+}
+
+/// Whether [`partial_of`] gives this name. One that only begins like it is a user's.
+pub(super) fn is_received(name: &str) -> bool {
+    let id = name.strip_prefix(RECEIVING).and_then(|rest| rest.strip_suffix(PARTIAL));
+    id.and_then(|id| u128::from_str_radix(id, 16).ok()).is_some_and(|id| partial_of(id) == name)
+}
+
+fn is_export(name: &str) -> bool {
+    name.strip_prefix(EXPORTED).is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+/// Whether this is the name of a snapshot that is being written, received or exported.
+#[cfg(feature = "backup")]
+pub(crate) fn is_unfinished(name: &str) -> bool {
+    name == WRITING || is_received(name) || is_export(name)
 }
 
 /// A durable snapshot.
@@ -116,7 +132,7 @@ impl<F: Files> SnapshotFolder<F> {
     /// Removes the exports of an earlier process. They may be incomplete.
     pub(crate) fn sweep_exports(&self) -> io::Result<()> {
         let names = self.files.list()?;
-        names.iter().filter(|name| name.starts_with(EXPORTED)).try_for_each(|name| self.files.remove(name))
+        names.iter().filter(|name| is_export(name)).try_for_each(|name| self.files.remove(name))
     }
 
     /// Step 1 of a new snapshot: writes the file.

@@ -264,7 +264,7 @@ impl<F: Files> Receiver<F> {
         let kept = self.current.iter().chain(&self.other);
         let kept: Vec<_> = kept.map(|partial| partial_of(partial.offered.sum.id())).collect();
         for name in self.files().list()? {
-            if name.starts_with(super::folder::RECEIVING) && !kept.contains(&name) {
+            if super::folder::is_received(&name) && !kept.contains(&name) {
                 self.files().remove(&name)?;
             }
         }

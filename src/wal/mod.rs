@@ -89,6 +89,8 @@ pub use inspect::{BatchItem, EntryItem, HeaderItem, HintItem, Item, MetaItem, Se
 pub use io::DiskRoom;
 #[doc(hidden)]
 pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
+#[cfg(feature = "backup")]
+pub(crate) use layout::HINT_FILE;
 pub(crate) use layout::{LOCK_FILE, META_FILE};
 pub use log::LogStorage;
 #[doc(hidden)]
@@ -108,7 +110,7 @@ pub use read::Runs;
 #[doc(hidden)]
 pub use repair::{RepairPlan, plan_repair, repair};
 #[cfg(feature = "backup")]
-pub(crate) use scan::is_segment;
+pub(crate) use scan::{is_segment, number as segment_number};
 #[doc(hidden)]
 pub use survey::{LogEnd, Verified, VerifiedSegment};
 #[doc(hidden)]

@@ -141,7 +141,7 @@ async fn a_restore_interrupted_by_a_crash_is_discarded_at_the_next_start() {
     let data_dir = dir.path().join("data");
     let begun = dir.path().join("data.restored.partial");
     fs::create_dir(&begun).expect("made");
-    fs::write(begun.join("half"), "half").expect("written");
+    fs::write(begun.join("snap-writing.partial"), "half").expect("written");
     // A second node started there by mistake must not harm the first.
     let nothing = take_up(&data_dir, RouterStateMachine::new()).expect("nothing waits");
     assert!(!nothing && begun.exists());

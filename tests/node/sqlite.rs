@@ -396,7 +396,16 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     assert_eq!(files().len(), 1, "{:?}", files());
     let verified = verify_file(&files()[0].path(), empty().expect("made"), Default::default());
     let new = NewCluster::new(places.certs.ca.cluster(), 1);
-    let founded = verified.expect("whole").found(&places.dir(1), &new);
+    let verified = verified.expect("whole");
+    let link = dir.path().join("link");
+    let disk = tempfile::tempdir().expect("a directory");
+    std::os::unix::fs::symlink(disk.path(), &link).expect("linked");
+    verified.check(&link, &new).expect("it is empty");
+    std::fs::write(link.join("own.db"), "rows").expect("written");
+    let refused = verified.check(&link, &new).expect_err("that may be the store");
+    assert!(refused.to_string().contains("own.db"), "{refused}");
+
+    let founded = verified.found(&places.dir(1), &new);
     founded.expect("founded");
     assert_eq!(files().len(), 1, "{:?}", files());
     let store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");

@@ -205,6 +205,41 @@ fn the_page_restores_a_backup_also_with_auto_join_and_with_single() {
 }
 
 #[test]
+fn the_page_restores_one_backup_twice_and_the_second_cluster_is_ahead_of_the_first() {
+    let _guard = common::waiting_guard();
+    let mut machines = Machines::new(3, "");
+    machines.back_up();
+    machines.change_settings();
+    let restore = &machines.commands("Restoring a backup", 1)[0];
+    let status = |machines: &Machines| -> Value {
+        serde_json::from_str(&machines.repeat("status -o json -e unix:1.sock")).expect("JSON")
+    };
+
+    succeeded(machines.run(restore));
+    machines.nodes = vec![machines.site.start(1)];
+    machines.create_pipeline("lost");
+    let first = status(&machines);
+    machines.nodes.clear();
+
+    // The second one goes into a link, of which `chown -R` would change nothing.
+    let site = &machines.site;
+    fs::remove_dir_all(site.path("state-1/data-2")).expect("removed");
+    fs::create_dir(site.path("disk")).expect("made");
+    std::os::unix::fs::symlink(site.path("disk"), site.path("state-1/data-2")).expect("linked");
+    let said = succeeded(machines.run(restore));
+    assert!(said.contains("/disk with `chown -R`"), "{said}");
+    machines.start_the_new_cluster("add");
+
+    let second = status(&machines);
+    for key in ["term", "applied_index"] {
+        let [first, second] = [&first, &second].map(|status| status[key].as_u64().expect(key));
+        assert!(first < second && second < 1 << 53, "{key}: {second} after {first}");
+    }
+    let said = refused(machines.run(&format!("watch --from {} -e unix:3.sock", first["applied_index"])));
+    assert!(said.contains("without --from"), "{said}");
+}
+
+#[test]
 fn only_the_lowest_id_of_the_list_restores_but_any_node_recovers() {
     let _guard = common::waiting_guard();
     let mut machines = Machines::new(2, "");
@@ -334,7 +369,9 @@ fn a_variable_that_names_another_directory_than_the_file_is_refused_unless_a_fla
     let without_dir: Vec<_> = settings.lines().filter(|line| !line.starts_with("data_dir")).collect();
     fs::write(site.path("without.toml"), without_dir.join("\n")).expect("written");
 
-    for (command, flag) in [("backup restore nightly-1.snapshot", "--data-dir"), ("recover state-1/data --yes", "--into")] {
+    for (command, flag) in
+        [("backup restore nightly-1.snapshot", "--data-dir"), ("recover state-1/data --yes", "--into")]
+    {
         for variable in ["DATA_DIR", "CONVEYOR_RAFT__NODE__DATA_DIR"] {
             let run = |dir: &str, flags: &str| {
                 machines.command(&format!("{command} {flags}")).env(variable, site.path(dir)).output().expect("it runs")

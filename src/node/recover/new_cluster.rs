@@ -233,13 +233,8 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
     };
 
     let oldest = Versions { level: FEATURES.0, machine: *S::VERSIONS.start() };
-    let saved = SavedState {
-        machine,
-        cluster: ClusterId::default(),
-        last: SEEDED,
-        time_us: 0,
-        feature_level: oldest.pack(),
-    };
+    let saved =
+        SavedState { machine, cluster: ClusterId::default(), last: SEEDED, time_us: 0, feature_level: oldest.pack() };
     saved.found(&cluster.data_dir, &new)
 }
 
@@ -429,7 +424,7 @@ pub(crate) fn aside(path: &Path) -> PathBuf {
     name.into()
 }
 
-fn parent(path: &Path) -> &Path {
+pub(crate) fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),

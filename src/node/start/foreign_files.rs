@@ -22,7 +22,7 @@ pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
 }
 
 /// The first name in a directory without a log that may hold data of another program.
-fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
+pub(crate) fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
     if dir.join(META_FILE).exists() {
         return None;
     }

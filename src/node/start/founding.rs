@@ -15,7 +15,7 @@ use crate::types::{HardState, Incarnation, LogId, NodeId, ReplicaId, Term};
 use crate::wal::Files;
 
 /// The file that marks the directory of a node whose id belongs to another cluster.
-pub(super) const STRAY: &str = "STRAY";
+pub(crate) const STRAY: &str = "STRAY";
 /// The file that marks a cluster which an operator made from saved state. It is meant to replace any other.
 pub(crate) const RECOVERED: &str = "RECOVERED";
 /// The longest time without a packet from a peer that dials: the end of one attempt, and the pause after it.

@@ -1,8 +1,8 @@
 //! Starting a node: its options, the state in its directory, and its threads.
 
 pub(crate) mod builder;
-mod foreign_files;
-pub(super) mod founding;
+pub(crate) mod foreign_files;
+pub(crate) mod founding;
 #[cfg(feature = "testing")]
 mod in_memory;
 pub(crate) mod lines;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::first_member::{FirstMember, Flags};
+use super::first_member::{FirstMember, Flags, resolved};
 use super::output::{self, FormatArgs, count, note, say};
 use crate::backup::{BackupLimits, Job, UnreadableState, Verified, verify_file_into};
 use crate::core::Versions;
@@ -59,7 +59,7 @@ pub(crate) struct RestoreArgs {
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Data directory to create; must not exist
+    /// Data directory to create; must not exist, unless it is a mount point or a link without a log or a store
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data_dir: Option<PathBuf>,
 
@@ -102,14 +102,11 @@ pub(crate) async fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failu
     let (data_dir, new) = args.target(host).await?;
     let (backup, mut replica) = args.file.read(host)?;
     let info = &backup.verified.info;
-    info.check_restore(&data_dir, &new)?;
+    let place = info.check_restore(&data_dir, &new)?;
 
     args.file.print(&backup);
-    let me = if args.dry_run {
-        None
-    } else {
-        Some(info.found(replica.state(), &data_dir, &new, &Job::at_rate(u64::MAX))?)
-    };
+    let me =
+        if args.dry_run { None } else { Some(info.found(replica.state(), &place, &new, &Job::at_rate(u64::MAX))?) };
 
     if args.file.format.json() {
         let mut fields = backup.fields();
@@ -172,10 +169,12 @@ impl RestoreArgs {
 
 /// Says how to start the cluster whose first directory was just made.
 pub(super) fn print_next_steps(data_dir: &Path) {
+    // `chown -R` does not follow a link.
     say!(
-        "Make the node's user the owner of {}, and start the node with that data_dir and the new cluster's name or \
-         certificates. Set join = true under [peers], unless it has single = true. Then start the other nodes with \
-         empty directories, and add them (`members add`, or `members promote` with auto_join).",
+        "Make the node's user the owner of {} with `chown -R`, and start the node with data_dir {} and the new \
+         cluster's name or certificates. Set join = true under [peers], unless it has single = true. Then start the \
+         other nodes with empty directories, and add them (`members add`, or `members promote` with auto_join).",
+        resolved(data_dir).display(),
         data_dir.display()
     );
 }
