@@ -105,7 +105,7 @@ impl Service {
         })
     }
 
-    pub(crate) fn start_node(&self, cluster: &str, node: u64, join: bool) -> Running {
+    fn write_settings(&self, cluster: &str, node: u64, join: bool) {
         let list = [1, 2, 3].map(|id| format!("{{ id = {id}, addr = '{}' }}", self.address(id)));
         let list = list.join(", ");
         let listen = self.address(node);
@@ -118,6 +118,10 @@ impl Service {
              backup.dir = 'backups-{node}'"
         );
         fs::write(self.site.config(node), settings).expect("written");
+    }
+
+    pub(crate) fn start_node(&self, cluster: &str, node: u64, join: bool) -> Running {
+        self.write_settings(cluster, node, join);
         self.own(&format!("config check -c node-{node}.toml"));
         let mut serve = self.command(&self.program, &format!("serve -c node-{node}.toml"));
         self.site.spawn(&mut serve, node)
@@ -139,9 +143,7 @@ impl Service {
     fn survives_disasters(&self, write: impl Fn(&str), holds: impl Fn(u64, &str) -> bool) {
         let words = |node| ["early", "late", "restored"].map(|word| holds(node, word));
         self.operate("certs secret --out secret");
-        for name in ["copy", "rescued"] {
-            self.operate(&format!("certs add --dir {name} --cluster {name} --node 1 --secret-file secret"));
-        }
+        self.operate("certs add --dir rescued --cluster rescued --node 1 --secret-file secret");
         let nodes = self.start("shop", false);
         write("early");
         assert_eq!(words(2), [true, false, false]);
@@ -152,11 +154,18 @@ impl Service {
 
         let verified = self.own("backup verify nightly");
         assert!(verified.contains("passed") && !verified.contains("sidecars"));
-        let (address, endpoint) = (self.address(1), self.endpoint(1));
-        self.own(&format!(
-            "backup restore nightly --data-dir copy-1 --certs copy --node 1 --address {address} \
-             --client-endpoint {endpoint}"
-        ));
+
+        // The first restore is given up, with what it has taken.
+        let restore = "backup restore nightly --config node-1.toml";
+        self.write_settings("copy", 1, true);
+        self.own(restore);
+        let given_up = self.start_node("copy", 1, true);
+        self.operate("health -e unix:1.sock");
+        write("late");
+        drop(given_up);
+        fs::remove_dir_all(self.site.path("copy-1")).expect("removed");
+
+        self.own(restore);
         self.own("recover copy-1 --dry-run");
         let nodes = self.start("copy", true);
         write("restored");
