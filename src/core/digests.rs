@@ -9,8 +9,9 @@
 //! on at which the cluster reached that version. Before it, the program may already use a new digest function.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use super::{Event, Output, RaftCore};
+use super::{Configuration, Event, Output, RaftCore};
 use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// Digests kept. Replicas that are further apart are not compared.
@@ -238,8 +239,19 @@ impl RaftCore {
         self.fail(text, out);
     }
 
+    /// Whether all other members have been removed, so that no state can differ from this one.
+    pub(crate) fn is_only_member(&self) -> bool {
+        let only_me = |configuration: &Arc<Configuration>| configuration.members().all(|who| who.replica == self.me);
+        self.settled_configuration().is_some() && self.configuration().is_some_and(only_me)
+    }
+
     /// Reports a disagreement that has lasted for an election timeout: by then all members have answered.
     pub(super) fn report_disagreement(&mut self, now: Micros, out: &mut Vec<Output>) {
+        if self.is_only_member() {
+            // It would hide the next one, with a member that is added later.
+            self.digests.disagreement = None;
+        }
+
         let timeout = self.settings.election_timeout_max;
         let due = |open: &&mut Disagreement| !open.reported && now >= open.since + timeout;
         let Some(open) = self.digests.disagreement.as_mut().filter(due) else {

@@ -6,6 +6,7 @@ use super::{Cause, Driver, Now, STATUS_INTERVAL};
 use crate::core::Input;
 use crate::network::{LinkQuality, RaftNetwork};
 use crate::node::apply::applier::ApplyJob;
+use crate::node::findings::Check;
 use crate::node::health::PauseChange;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::status::Retried;
@@ -63,6 +64,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn compare_states(&mut self, now: Now) {
+        // A node that is alone makes no digests in its pauses, so no agreement would end this finding.
+        if self.core.is_only_member() {
+            self.context.advise(Check::States, None);
+        }
+
         let facts = facts!(self, now);
         if self.health.idle_digest.check(&facts) {
             (self.apply)(ApplyJob::Digest);

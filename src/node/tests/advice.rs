@@ -1,6 +1,7 @@
 //! Each subject of advice has its own finding, which only the end of its cause removes.
 
 use super::drivers::{Drivers, led};
+use super::fault_isolation::others;
 use super::members::change;
 use super::quarantine::commit;
 use super::watching::drain;
@@ -63,6 +64,31 @@ fn a_former_leader_reports_states_that_differ_until_a_majority_agrees() {
 
     assert!(drivers.run(3 * SECOND, |drivers| advice(drivers, old).is_empty()));
     assert_eq!(drivers.leader(), Some(new));
+}
+
+#[test]
+fn states_that_differ_are_reported_until_one_member_is_left_and_again_with_the_next() {
+    let (mut drivers, leader, _) = differing();
+    for (other, is_last) in others(leader).into_iter().zip([false, true]) {
+        assert!(matches!(change(&mut drivers, leader, Change::Remove(other)), Some(Ok(_))));
+        drivers.run(SECOND / 4, |_| false);
+        assert_eq!(advice(&drivers, leader).contains(DIFFER), !is_last);
+        drivers.stop(other);
+    }
+
+    let new = drivers.start_another();
+    let replica = drivers.node(new).context.me;
+    let voter = MemberInfo { replica, peer_address: "node-4:1".to_owned(), ..MemberInfo::default() };
+    assert!(matches!(change(&mut drivers, leader, Change::AddVoter(voter)), Some(Ok(_))));
+    let votes =
+        |drivers: &Drivers| drivers.node(leader).driver.core().configuration().is_some_and(|all| all.is_voter(replica));
+    assert!(drivers.run(5 * SECOND, votes));
+    drivers.run(SECOND / 5, |_| false);
+    let index = drivers.node(leader).context.commit_index();
+    for node in [leader, new] {
+        drivers.node(node).context.digests.note(index, node.into());
+    }
+    assert!(drivers.run(2 * SECOND, |drivers| advice(drivers, leader).contains(DIFFER)));
 }
 
 #[test]
