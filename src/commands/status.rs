@@ -245,7 +245,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         say!("  under repair: it neither votes nor counts until its log is complete again");
     }
     if let Some(index) = status.stopped_at_index {
-        say!("  stopped at  {index}: the state machine cannot apply that entry");
+        say!("  stopped at  {index}: the state machine applies nothing from that entry on");
     }
     if status.stopping {
         say!("  stopping");

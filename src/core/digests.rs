@@ -191,7 +191,7 @@ impl RaftCore {
     }
 
     /// Whether the cluster had reached, at `index`, the version of the program that made this digest.
-    fn is_binding(&self, index: LogIndex, digest: u128) -> bool {
+    pub(crate) fn is_binding(&self, index: LogIndex, digest: u128) -> bool {
         let tag = self.digests.tag;
         // The tag is the version minus 1.
         digest & tag == 0 || (digest & tag) >> tag.trailing_zeros() < self.version_at(index).unwrap_or(1).into()

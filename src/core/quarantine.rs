@@ -1,4 +1,4 @@
-//! Quarantine: a replica whose state machine stopped at an entry that it cannot apply.
+//! Quarantine: a replica whose state machine stopped at an entry that it cannot apply, or because its state differs.
 //!
 //! Votes, acknowledgements and commits rest on the log alone (sections 5.2 to 5.4), so it continues with
 //! those, and a poisoned command costs no quorum. The driver refuses what needs the state: responses,

@@ -104,11 +104,12 @@ pub enum NodeEvent {
     },
     /// An operator has to do something.
     Advice(String),
-    /// The state machine cannot apply an entry and has stopped; the node still replicates.
+    /// The state machine has stopped, because it cannot apply an entry or its state differs from a quorum's. The node
+    /// still replicates.
     StateMachineStopped {
-        /// The entry.
+        /// The first entry that it does not apply.
         index: LogIndex,
-        /// Why the entry cannot be applied.
+        /// Why it has stopped.
         why: String,
     },
     /// The replica has failed and takes no part any more.

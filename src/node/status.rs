@@ -85,7 +85,7 @@ pub struct NodeStatus {
     /// The log was damaged and repaired, or found to have lost entries: until it is complete again,
     /// the replica neither votes nor counts.
     pub repairing: bool,
-    /// The entry that the state machine could not apply, if it stopped at one: [`failure`](Self::failure) says why.
+    /// The first entry that a stopped state machine has not applied: [`failure`](Self::failure) says why.
     /// The node still replicates and votes. `None` if the whole replica has failed.
     pub stopped_at: Option<LogIndex>,
     /// The cluster skips that entry now: restart this node.

@@ -60,8 +60,8 @@ const DIGEST_BITS: u32 = 112;
 /// can miss some.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
-/// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. What it finds is
-/// advice in its status. A replica that differs stops only if you implement [`digest`](Self::digest).
+/// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that
+/// differs from a quorum stops. To compare states under load too, implement [`digest`](Self::digest).
 pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned + Send + 'static;

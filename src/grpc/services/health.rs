@@ -270,7 +270,7 @@ impl Probe {
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
             (self.is_removed, REMOVED),
-            (stopped, "the state machine has stopped at a command: see the status"),
+            (stopped, "the state machine has stopped: see the status"),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),
             (self.store_is_failing, STORE_FAILS),

@@ -61,6 +61,8 @@ pub(crate) enum ApplyJob {
     Digest,
     /// Pass a serde state on for its fingerprint.
     Fingerprint,
+    /// Do no more work, as after a failure: the state differs from a quorum's.
+    Quarantine,
     /// Rebuild the state for readers, if a panic has made that necessary.
     Rebuild(History),
     /// End the thread.
@@ -321,6 +323,7 @@ impl<S: StateMachine> Applier<S> {
                 self.fingerprint = Arc::downgrade(&cancelled);
                 self.report(resting(current, cancelled));
             }
+            ApplyJob::Quarantine => self.quarantined = true,
             ApplyJob::Rebuild(history) => self.rebuild(current, history),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
             #[cfg(feature = "testing")]

@@ -139,11 +139,26 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.failure.is_some() {
             return;
         }
-        let why = reason.clone();
+        let failure = self.with_remedy(index, &reason);
+        self.stop_state_machine(now, index, reason, failure);
+    }
+
+    /// Stops a state machine whose state differs from a quorum's. It stops behind the entries that the applier already
+    /// has, since a skip relies on a stopped replica never applying the entry that it names.
+    pub(super) fn stop_for_difference(&mut self, now: Now, why: String) {
+        self.context.metrics.digest_mismatches.increment(1);
+        (self.apply)(ApplyJob::Quarantine);
+        self.context.forwarded.stop();
+        self.stop_state_machine(now, self.applying.dispatched + 1, why.clone(), why);
+        // A leader hands over at once.
+        self.step(now, Input::Tick, Cause::Other);
+    }
+
+    fn stop_state_machine(&mut self, now: Now, index: LogIndex, why: String, failure: String) {
         self.context.emit(NodeEvent::StateMachineStopped { index, why });
         self.context.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
-        self.failure = Some(self.with_remedy(index, &reason));
+        self.failure = Some(failure);
         self.feed(now, Input::Quarantine { index });
     }
 

@@ -80,6 +80,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for (node, query) in work.queries {
             self.query(node, query);
         }
+        if let Some(why) = work.stop {
+            self.stop_for_difference(now, why);
+        }
     }
 
     fn ask_successors(&mut self, now: Now) {

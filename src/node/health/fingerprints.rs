@@ -3,6 +3,10 @@
 //! A fingerprint takes a pass over the whole state, so a large state gets one only in some pauses. The member that
 //! begins first asks the voters for theirs, and that makes them choose the same pause. A fingerprint travels only
 //! in the answer, so no release gets one that does not know it.
+//!
+//! A replica stops its state machine if a quorum of voters has one other fingerprint. It judges only by its newest
+//! fingerprint, and tells none once it has stopped. So the quorum that has caused the latest stop still runs: its
+//! voters had not stopped before that index, and two quorums of one configuration cannot differ at it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -10,11 +14,12 @@ use std::time::Duration;
 
 use super::idle_digest::{IdleDigest, rests_among_others};
 use crate::concurrency::lock;
+use crate::core::{Configuration, RaftCore};
 use crate::network::{Forward, ForwardOutcome, Forwarded};
 use crate::node::apply::digests::StateHashes;
 use crate::node::facts::Facts;
 use crate::node::findings::{Check, Finding};
-use crate::types::{LogIndex, Micros, NodeId};
+use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::FINGERPRINT_QUERY;
 
@@ -44,6 +49,9 @@ pub(crate) struct Fingerprints {
     settled: BTreeSet<NodeId>,
     /// The members that differed when they were last compared, and the index at which they first did.
     differing: BTreeMap<NodeId, LogIndex>,
+    /// The fingerprints that differ from the own one, from the present round of queries. Older answers must not add up
+    /// to a quorum, since a member may have stopped or restarted since it gave one.
+    rivals: BTreeMap<NodeId, u64>,
     /// The cluster's version of the state machine.
     version: u16,
     /// The index of the configuration in which that version was first seen. Earlier fingerprints do not count.
@@ -72,6 +80,7 @@ impl Fingerprints {
 
     pub(crate) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
         self.running = false;
+        self.rivals.clear();
         self.took = now.saturating_sub(self.begun_at);
         self.own = own.filter(|own| own.index >= self.version_since);
         self.next_query = now;
@@ -83,11 +92,13 @@ impl Fingerprints {
         };
 
         for (node, answer) in std::mem::take(&mut *lock(&self.answers)) {
+            self.rivals.remove(&node);
             match answer {
                 Some(other) if other.index != own.index => {}
                 // Another digest means another program, or a difference that the digests report.
                 Some(other) if other.digest == own.digest && other != own => {
                     self.differing.entry(node).or_insert(own.index);
+                    self.rivals.insert(node, other.fingerprint);
                 }
                 _ => {
                     self.differing.remove(&node);
@@ -95,6 +106,33 @@ impl Fingerprints {
                 }
             }
         }
+    }
+
+    /// Whether a quorum of `members` has one fingerprint that is not this node's.
+    fn is_outvoted(&self, members: &Configuration) -> bool {
+        // An answer names no incarnation, so that of a node which is being replaced may be its successor's.
+        let is_unique = |who: ReplicaId| members.members().filter(|other| other.replica.node == who.node).count() == 1;
+        let has = |who: ReplicaId, fingerprint| self.rivals.get(&who.node) == Some(fingerprint) && is_unique(who);
+        self.rivals.values().any(|fingerprint| members.is_quorum(|who| has(who, fingerprint)))
+    }
+
+    /// Why the state machine has to stop, if it has to.
+    fn verdict(&self, core: &RaftCore, members: &Configuration) -> Option<String> {
+        let own = self.own.filter(|_| !self.running)?;
+        // All must count by the configuration at that index, and the leader's snapshot may have mended the state.
+        let is_current = core.configured_at().max(core.log_start().index) <= own.index && !core.is_installing();
+        let stops = is_current && core.is_binding(own.index, own.digest) && self.is_outvoted(members);
+
+        stops.then(|| {
+            format!(
+                "the state differs from that of a quorum at index {}, so the state machine has stopped. Keep this \
+                 node's data directory, since the quorum may be the wrong side. Correct the program, and restart this \
+                 node with it. If it stops again and the others are right, move its directory aside, start it with an \
+                 empty one, and `replace` it. If equal states only serialise differently, restart it with \
+                 `NodeBuilder::compare_fingerprints(false)`",
+                own.index
+            )
+        })
     }
 
     fn finding(&self) -> Option<Finding> {
@@ -139,10 +177,12 @@ pub(crate) struct FingerprintWork {
     /// The applier is to take a fingerprint.
     pub(crate) takes_own: bool,
     pub(crate) queries: Vec<(NodeId, Forward)>,
+    /// The state machine is to stop, for this reason.
+    pub(crate) stop: Option<String>,
 }
 
 impl Fingerprints {
-    /// Makes the comparisons of a serde state that lead to advice.
+    /// Makes the comparisons of a serde state.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, is_taking_snapshot: bool) -> FingerprintWork {
         let now = facts.now;
         let core = facts.core;
@@ -175,11 +215,16 @@ impl Fingerprints {
         self.compare();
         self.differing.retain(|node, _| voters.contains(node));
         context.advise(Check::Fingerprints, self.finding());
+        work.stop = self.verdict(core, members);
+        if work.stop.is_some() {
+            return work;
+        }
 
         work.takes_own = rests && self.begin(now, applied);
         let current = self.index == applied || now < self.begun_at + self.took + GRACE;
         if (self.running || self.own.is_some()) && current && now >= self.next_query {
             self.next_query = now + QUERY_INTERVAL;
+            self.rivals.clear();
             voters.retain(|node| !self.settled.contains(node));
             work.queries = Vec::from_iter(voters.into_iter().map(|node| (node, self.query(node))));
         }
@@ -190,6 +235,8 @@ impl Fingerprints {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::MemberInfo;
+    use crate::types::Incarnation;
 
     #[test]
     fn a_slow_fingerprint_is_rare_even_if_others_ask_in_each_pause() {
@@ -230,6 +277,36 @@ mod tests {
             prints.compare();
             assert_eq!(prints.finding().is_some(), differs, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn only_a_quorum_of_voters_with_one_other_fingerprint_and_the_same_digest_outvotes() {
+        // Node 13 stands for the successor of node 3.
+        let member = |id: &u8| {
+            let replica = ReplicaId::new((id % 10).into(), Incarnation([*id; 16]));
+            MemberInfo { replica, ..MemberInfo::default() }
+        };
+        let outvoted = |sets: [&[u8]; 3], answers: &[(NodeId, u128, u64)]| {
+            let [incoming, outgoing, learners] = sets.map(|ids| ids.iter().map(member).collect());
+            let mut prints = Fingerprints::default();
+            prints.finish(0, Some(StateHashes { index: 5, digest: 0, fingerprint: 1 }));
+            for &(node, digest, fingerprint) in answers {
+                lock(&prints.answers).insert(node, Some(StateHashes { index: 5, digest, fingerprint }));
+            }
+            prints.compare();
+            prints.is_outvoted(&Configuration { incoming, outgoing, learners, ..Configuration::default() })
+        };
+
+        let both = [(2, 0, 7), (3, 0, 7)];
+        assert!(outvoted([&[1, 2, 3], &[], &[]], &both));
+        assert!(outvoted([&[2, 3], &[], &[1]], &both), "a learner stops too");
+        assert!(!outvoted([&[1, 2, 3], &[], &[]], &[(2, 0, 7), (3, 0, 8)]), "all differ");
+        assert!(!outvoted([&[1, 2, 3], &[], &[]], &[(2, 9, 7), (3, 9, 7)]), "another program");
+        assert!(!outvoted([&[1, 2, 3, 4], &[], &[]], &both), "half");
+        assert!(!outvoted([&[1, 2], &[], &[3]], &both), "a learner does not count");
+        assert!(!outvoted([&[1, 2, 3], &[1, 2, 4], &[]], &both), "one set of a joint configuration");
+        assert!(outvoted([&[1, 2, 3], &[2, 3, 4], &[]], &both), "both sets");
+        assert!(!outvoted([&[1, 2, 3], &[], &[13]], &both), "the answer may be the successor's");
     }
 
     #[test]

@@ -154,7 +154,8 @@ impl NodeBuilder {
     }
 
     /// Compares a hash of a [`SerdeStateMachine`](crate::SerdeStateMachine)'s whole state with those of the voters when
-    /// writes pause. On by default. A difference is advice in the status.
+    /// writes pause. On by default. If a quorum of voters has one other hash, the state machine stops as after a panic.
+    /// Any other difference is advice in the status, and so is every difference until an upgrade is final.
     ///
     /// The order of maps and sequences does not count. Turn it off if equal states serialise
     /// differently in another way. Only nodes whose programs have the same newest version are compared.

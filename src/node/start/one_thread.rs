@@ -44,7 +44,7 @@ pub(crate) fn log_sink(inbox: &Arc<Inbox>) -> Arc<dyn Fn(MediumEvent) + Send + S
 pub(crate) struct OneThread<S: StateMachine, M: Medium, N: RaftNetwork> {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) driver: Driver<M, N>,
-    applier: Applier<S>,
+    pub(crate) applier: Applier<S>,
     jobs: Jobs,
 }
 

@@ -1,12 +1,18 @@
 //! The checks of a serde state, and the digests and fingerprints that are taken when writes pause.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 
 use super::drivers::Drivers;
+use super::fault_isolation::others;
+use crate::core::{Change, FEATURES};
+use crate::node::apply::applier::ApplyJob;
 use crate::node::inbox::Request;
-use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
+use crate::node::untyped::info::MachineInfo;
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::{Micros, NodeId};
 use crate::wal::LogOptions;
 
@@ -106,6 +112,19 @@ impl Shops {
         assert!(self.advice_of(id).contains(words), "{}", self.advice_of(id));
     }
 
+    /// Gives a node a state that no command has made, and that its digest does not show.
+    fn corrupt(&self, id: NodeId, note: u64) {
+        let mut current = self.node(id).view().current();
+        let shop = Shop { note: Some(note.into()), ..Shop::clone(&current.state.machine.view()) };
+        current.state.machine = InMemory::new(shop);
+    }
+
+    /// The running nodes whose state machines have stopped.
+    fn stopped(&self) -> Vec<NodeId> {
+        let contexts = self.nodes.iter().flatten().map(|node| &node.context);
+        contexts.filter(|context| context.published().failure.is_some()).map(|context| context.me.node).collect()
+    }
+
     /// Restarts a follower from a new snapshot, and lets the writes pause.
     fn restore_follower(&mut self) -> NodeId {
         let id = self.leader().expect("a leader") % 3 + 1;
@@ -151,14 +170,130 @@ fn a_snapshot_that_changes_a_value_is_used_with_advice() {
 }
 
 #[test]
-fn replicas_that_differ_get_advice_until_they_are_equal() {
-    let mut drivers = Shops::after(3, Command::Null(true));
-    let odd = drivers.restore_follower();
-    drivers.assert_advice(odd, "differs from that of nodes ");
-    drivers.assert_advice(odd % 3 + 1, &format!("differs from that of node {odd},"));
+fn replicas_that_differ_without_a_quorum_get_advice_until_they_are_equal() {
+    let mut drivers = Shops::after(3, Command::Tags(1));
+    (1..=3).for_each(|id| drivers.corrupt(id, id));
+    drivers.run(3 * SECOND, |_| false);
+    drivers.assert_advice(1, "differs from that of nodes 2, 3,");
+    drivers.assert_advice(2, "differs from that of nodes 1, 3,");
     drivers.commit_command(Command::Null(false));
     drivers.run(3 * SECOND, |_| false);
     assert_eq!([1, 2, 3].map(|id| drivers.advice_of(id)), ["", "", ""]);
+}
+
+#[test]
+fn a_replica_that_differs_from_a_quorum_stops_its_state_machine_and_still_votes() {
+    for leads in [false, true] {
+        let mut drivers = Shops::after(3, Command::Tags(1));
+        let first = drivers.leader().expect("a leader");
+        let odd = if leads { first } else { first % 3 + 1 };
+        drivers.corrupt(odd, 7);
+        drivers.run(3 * SECOND, |_| false);
+
+        let status = drivers.node(odd).context.status();
+        assert_eq!((drivers.stopped(), status.stopped_at), (vec![odd], Some(status.applied_index + 1)));
+        let failure = status.failure.expect("a reason");
+        assert!(failure.contains("Keep this node's data directory") && !failure.contains("skip"), "{failure}");
+        let (reply, mut frozen) = oneshot::channel();
+        drivers.node_mut(odd).applier.run(ApplyJob::Freeze(Box::new(|_| _ = reply.send(())))).expect("no failure");
+        assert!(frozen.try_recv().is_err(), "it makes no backup");
+
+        let leader = drivers.leader().expect("a leader");
+        assert_ne!(leader, odd);
+        drivers.stop(6 - leader - odd);
+        let before = drivers.node(leader).context.applied_index();
+        drivers.commit_command(Command::Tags(2));
+        assert_eq!(drivers.node(leader).context.applied_index(), before + 1);
+        assert_eq!(drivers.node(odd).context.applied_index(), status.applied_index);
+    }
+}
+
+#[test]
+fn stopped_replicas_do_not_help_to_stop_a_majority() {
+    let mut drivers = Shops::after(5, Command::Tags(1));
+    let leader = drivers.leader().expect("a leader");
+    let followers: Vec<_> = (1..=5).filter(|id| *id != leader).collect();
+    followers[..2].iter().for_each(|id| drivers.corrupt(*id, 7));
+    drivers.run(3 * SECOND, |_| false);
+    assert_eq!(drivers.stopped(), followers[..2]);
+
+    // The other two restart, and so compare again at the same index. One of them comes to agree with the stopped ones.
+    for id in &followers[2..] {
+        drivers.stop(*id);
+        drivers.start(*id);
+    }
+    drivers.run(SECOND / 2, |_| false);
+    drivers.corrupt(followers[2], 7);
+    drivers.run(4 * SECOND, |_| false);
+
+    drivers.assert_advice(followers[3], &format!("differs from that of node {},", followers[2]));
+    assert_eq!(drivers.stopped(), followers[..2]);
+}
+
+#[test]
+fn a_replica_is_not_judged_by_members_that_have_changed_since_its_fingerprint() {
+    let mut drivers = Shops::after(3, Command::Tags(1));
+    let leader = drivers.leader().expect("a leader");
+    let [odd, absent] = others(leader);
+    drivers.stop(absent);
+    drivers.corrupt(odd, 7);
+    drivers.run(3 * SECOND, |_| false);
+    drivers.assert_advice(odd, &format!("differs from that of node {leader},"));
+
+    // The leader becomes a quorum by itself, while writes go on and the old fingerprints are still compared.
+    for change in [Change::Remove(absent), Change::Demote(odd)] {
+        let (reply, mut done) = oneshot::channel();
+        let request = Request::Change { expected: None, changes: vec![change], reply };
+        drivers.node(leader).context.inbox.request(request);
+        drivers.run(SECOND / 2, |_| false);
+        assert!(matches!(done.try_recv(), Ok(Ok(_))));
+    }
+    (0..5).for_each(|count| drivers.commit_command(Command::Tags(count + 1)));
+    assert_eq!(drivers.stopped(), [0; 0]);
+
+    drivers.run(3 * SECOND, |_| false);
+    assert_eq!(drivers.stopped(), [odd]);
+}
+
+/// A program whose newest version is 2.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Newer(u64);
+
+impl SerdeStateMachine for Newer {
+    type Command = ();
+    type Response = ();
+    const VERSIONS: RangeInclusive<u16> = 1..=2;
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+}
+
+#[test]
+fn a_difference_stops_no_replica_until_the_cluster_has_reached_the_version_of_its_program() {
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
+    let mut drivers = Drivers::of(InMemory::<Newer>::default, 3, options, |_| ());
+    // The cluster stays at version 1, as in a held upgrade.
+    (1..=3).for_each(|id| drivers.node_mut(id).upgrade(FEATURES));
+    assert!(drivers.run(10 * SECOND, |drivers| drivers.leader().is_some()));
+    let odd = drivers.leader().expect("a leader") % 3 + 1;
+    drivers.node(odd).view().current().state.machine = InMemory::new(Newer(7));
+    drivers.run(3 * SECOND, |_| false);
+
+    let status = drivers.node(odd).context.status();
+    assert!(status.advice.is_some_and(|advice| advice.contains("the state differs from")));
+    assert_eq!(status.failure, None);
+
+    let newest = MachineInfo::of::<InMemory<Newer>>().offered(false).pack();
+    (1..=3).for_each(|id| drivers.node_mut(id).upgrade((FEATURES.0, newest)));
+    assert!(drivers.run(20 * SECOND, |drivers| drivers.node(odd).context.published().stopped_at.is_some()));
+}
+
+/// A release that hashed the same state differently would stop its nodes in a rolling upgrade.
+#[test]
+fn the_fingerprint_of_a_state_is_that_of_earlier_releases() {
+    let items = HashMap::from([(1, Item { tags: HashSet::from([2, 3]) }), (4, Item::default())]);
+    let note = Some(serde_json::json!({"text": "a", "values": [-1, 0.5, true, null]}));
+    let state = InMemory::new(Shop { items, note, ..Shop::default() }).freeze().as_serde_state().expect("serde");
+    assert_eq!(state.fingerprint(&mut |_| true).expect("hashed").hash, 840_851_627_593_352_475);
 }
 
 #[test]
@@ -183,7 +318,9 @@ fn ignored_fields_are_advice_after_a_start_and_after_an_install() {
     drivers.start(behind);
     drivers.run(3 * SECOND, |_| false);
     for id in [started, behind] {
-        drivers.assert_advice(id, "ignored stored fields that held values (`forgotten`)");
+        // The lost field also makes the state differ, which may have stopped it.
+        let advice = drivers.node(id).context.status().advice.unwrap_or_default();
+        assert!(advice.contains("ignored stored fields that held values (`forgotten`)"), "{advice}");
     }
 }
 

@@ -96,13 +96,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return self.receive_change(now, from, forward);
         }
         if forward.is_question() {
+            // A state that has stopped must not help to stop another.
+            let compares = self.context.takes_fingerprints() && self.failure.is_none();
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => room_answer(&facts!(self, now), self.health.disk.stalls()),
                 EXPORT_QUERY => self.snapshots.export_refusal(),
-                query if query.starts_with(FINGERPRINT_QUERY) && self.context.takes_fingerprints() => {
-                    self.health.fingerprints.answer(query)
-                }
+                query if query.starts_with(FINGERPRINT_QUERY) && compares => self.health.fingerprints.answer(query),
                 query if query.starts_with(FINALIZE_QUERY) => self.receive_finalize(now, from, query),
                 query => self.context.answer_query(query),
             };
