@@ -54,6 +54,8 @@ pub(super) struct LogTime {
     since: Micros,
     /// The time that entries carry while the leader can commit nothing.
     paused_at: Option<Micros>,
+    /// The time of the term's first entry, which all entries carry until the leader has applied that one.
+    starting_at: Option<Micros>,
     /// When this node last wrote entries, monotonic time.
     written: Micros,
     /// The clocks at the last turn.
@@ -68,12 +70,30 @@ const FAR: Micros = 60 * 60 * 1_000_000;
 /// The least difference between the clocks' progress that counts as a jump.
 const STEP: Micros = 1_000;
 
+/// A leader that needs this long to apply its first entry gives the time back. An ordinary election needs no second
+/// no-op.
+const SLOW_START: Micros = 500_000;
+
 impl LogTime {
+    /// Returns the time of the term's first entry. Log time stands there until [`end_start`](Self::end_start).
     pub(super) fn begin_term(&mut self, last: Micros, now: Now) -> Micros {
         self.base = (now.wall + self.advanced).max(last + 1);
         self.since = now.mono;
         self.paused_at = None;
+        self.starting_at = Some(self.base);
         self.base
+    }
+
+    pub(super) fn is_starting(&self) -> bool {
+        self.starting_at.is_some()
+    }
+
+    /// The leader has applied its first entry. If that took long, the wait becomes a pause, for a no-op to end.
+    pub(super) fn end_start(&mut self, now: Now) {
+        if now.mono.saturating_sub(self.since) >= SLOW_START {
+            self.pause(now);
+        }
+        self.starting_at = None;
     }
 
     /// Puts log time `total` ahead of the clocks, in this term and in later ones.
@@ -96,6 +116,10 @@ impl LogTime {
 
     pub(super) fn is_paused(&self) -> bool {
         self.paused_at.is_some()
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.is_paused() && !self.is_starting()
     }
 
     pub(super) fn note_written(&mut self, now: Now) {
@@ -128,7 +152,7 @@ impl LogTime {
     }
 
     pub(super) fn at(&self, now: Now) -> Micros {
-        self.paused_at.unwrap_or_else(|| self.running(now))
+        self.paused_at.or(self.starting_at).unwrap_or_else(|| self.running(now))
     }
 
     fn running(&self, now: Now) -> Micros {
@@ -171,6 +195,7 @@ mod tests {
         let mut time = LogTime::default();
         let at = |mono| Now { mono, wall: 50 * FAR + mono };
         time.begin_term(0, at(0));
+        time.end_start(at(0));
         time.advance_to(2 * FAR);
         time.advance_to(2 * FAR);
         assert_eq!(time.at(at(5)), 52 * FAR + 5);

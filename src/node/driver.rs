@@ -263,6 +263,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         // Commands and reads follow the events and these checks, so that they meet the present role, room and log time.
         self.check_health(now);
+        self.start_log_time(now);
         self.raise_version_if_sole_member(now);
         self.decode_proposals(now, &mut queues.proposals);
         self.propose(now, &mut queues.proposals);

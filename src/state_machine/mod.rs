@@ -320,10 +320,10 @@ pub trait StateMachine: Send + 'static {
 
     // Leases and timers.
 
-    /// Applies a no-op: the first entry of a new leader, or the entry with which a leader ends a time in
-    /// which it could commit nothing. Clients could not renew leases between the entry before and this
-    /// one, so that time should not count against them. A [seeded](crate::node::recover::seed) state has no entry
-    /// before its first term, so extend nothing then.
+    /// Applies a no-op: the first entry of a new leader, or the entry with which a leader ends a time in which it
+    /// could commit nothing or was catching up with its log. Clients could not renew leases between the entry before
+    /// and this one, so that time should not count against them. A [seeded](crate::node::recover::seed) state has no
+    /// entry before its first term, so extend nothing then.
     fn begin_term(&mut self, _context: &ApplyContext) {}
 
     /// Replaces [`begin_term`](Self::begin_term) in a state machine that is watched, and reports the records that it

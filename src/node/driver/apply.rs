@@ -96,7 +96,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         self.applying.next_due = now.mono + DUE_INTERVAL;
-        if self.log_time.is_paused() {
+        if !self.log_time.is_running() {
             return;
         }
         (self.apply)(ApplyJob::Due { time_us: self.log_time.at(now) });
@@ -109,7 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // The test asks the state machine itself, and each command would otherwise be likely to come twice.
         self.applying.next_due = now.mono + DUE_INTERVAL;
 
-        (self.core.is_leader() && !self.log_time.is_paused()).then(|| self.log_time.at(now))
+        (self.core.is_leader() && self.log_time.is_running()).then(|| self.log_time.at(now))
     }
 
     /// Hands newly committed skips to the applier, before any entry.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Cause, Driver, Now, STATUS_INTERVAL};
+use super::{Cause, DUE_INTERVAL, Driver, Now, STATUS_INTERVAL};
 use crate::core::Input;
 use crate::network::{LinkQuality, RaftNetwork};
 use crate::node::apply::applier::ApplyJob;
@@ -138,8 +138,31 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     "this leader can commit nothing: until it can, no lease or session expires"
                 );
             }
-            Some(PauseChange::End) => self.end_pause(now),
+            Some(PauseChange::End) => {
+                self.end_pause(now);
+                if !self.log_time.is_paused() {
+                    tracing::info!(node = self.context.me.node, "this leader commits again");
+                }
+            }
             None => {}
+        }
+    }
+
+    /// Lets log time run once a new leader has applied its first entry. Until then it may be replaying its log, and
+    /// take no renewals.
+    pub(super) fn start_log_time(&mut self, now: Now) {
+        let leads = self.log_time.is_starting() && self.core.is_leader() && self.failure.is_none();
+        if !leads || self.core.term_at(self.context.applied_index()) != Some(self.core.term()) {
+            return;
+        }
+
+        // A pause for another cause lasts until `check_pause` ends it.
+        let was_paused = self.log_time.is_paused();
+        self.log_time.end_start(now);
+        if self.log_time.is_paused() && !was_paused {
+            self.end_pause(now);
+            // `due` should see the deadlines after the no-op has extended them.
+            self.applying.next_due = now.mono + DUE_INTERVAL;
         }
     }
 
@@ -152,7 +175,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.log_time.resume();
         self.append(now, &mut vec![no_op]);
-        tracing::info!(node = self.context.me.node, "this leader commits again");
     }
 
     /// The core measures in real time, so it takes a pause of this process for a slow disk or peer.

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::drivers::{Drivers, Journal, led};
+use super::drivers::{Drivers, Journal, led, with_leader};
 use super::members::update;
 use crate::config::limits::SESSION_IDLE_US;
 use crate::core::Message;
@@ -10,7 +10,7 @@ use crate::error::{ProposeError, SessionRefusal};
 use crate::node::Stale;
 use crate::node::proposal::envelope::{InSession, encode};
 use crate::types::{EntryKind, LogIndex, Micros, NodeId};
-use crate::wal::{Crash, LogOptions};
+use crate::wal::{Crash, LogOptions, SyncPolicy};
 
 const SECOND: Micros = 1_000_000;
 
@@ -365,6 +365,29 @@ fn time_in_which_the_leader_commits_nothing_does_not_count_against_sessions() {
 
         assert!(drivers.use_session(session, 1).is_ok(), "{only_followers}");
         assert_eq!(drivers.term(leader), term);
+    }
+}
+
+#[test]
+fn time_in_which_a_new_leader_catches_up_does_not_count_against_sessions() {
+    for (replay, no_ops) in [(SECOND / 4, 1), (SECOND, 2), (SESSION_IDLE_US + SECOND, 2)] {
+        let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+        let session = drivers.session(leader);
+        drivers.stop(leader);
+        drivers.start(leader);
+        drivers.node_mut(leader).next_work = Micros::MAX;
+        assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
+
+        // An entry with a time from the middle of the replay would shorten the gap before the no-op.
+        drivers.node_mut(leader).next_work = drivers.now + replay;
+        drivers.pass(replay - 1_000);
+        drop(drivers.propose(leader, "during the replay"));
+        drivers.pass(SECOND / 10);
+
+        assert_eq!(drivers.node(leader).context.applied_index(), session + 1 + no_ops);
+        let time_us = drivers.wall + drivers.now;
+        assert!(drivers.use_session(session, 1).is_ok());
+        assert!(drivers.node(leader).applied().time_us >= time_us, "log time runs again");
     }
 }
 
