@@ -393,12 +393,19 @@ impl NodeContext {
         self.machine.digest_tag != 0 && self.serde_checks.fingerprints
     }
 
-    /// Proposes a command that is due by log time, and counts the leases that it ends.
+    /// Proposes a command that is due by log time, and counts the leases that it ends. Once it is applied, the driver
+    /// asks for the next.
     pub(super) fn propose_due<S: StateMachine>(&self, command: &S::Command) -> Result<(), CommandError> {
-        self.propose_due_and::<S>(command, || ())
+        // The inbox holds the proposal at first, and must not own itself.
+        let inbox = Arc::downgrade(&self.inbox);
+        self.propose_due_and::<S>(command, move || {
+            if let Some(inbox) = inbox.upgrade() {
+                inbox.request(Request::DueApplied);
+            }
+        })
     }
 
-    /// The same, and calls `applied` once the command is applied. If it is refused or lost, `applied` is dropped.
+    /// The same, but calls `applied` instead of asking again. If it is refused or lost, `applied` is dropped.
     pub(super) fn propose_due_and<S: StateMachine>(
         &self,
         command: &S::Command,

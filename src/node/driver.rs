@@ -83,6 +83,8 @@ use transfer::Transfer;
 const STATUS_INTERVAL: Micros = 100_000;
 /// How often the leader asks the state machine for a command that is due.
 const DUE_INTERVAL: Micros = 1_000_000;
+/// The same while it works off a backlog. This bounds the cost of a command that stays due.
+const BACKLOG_INTERVAL: Micros = 10_000;
 /// Bytes of entries that the applier may have before it, at most.
 const APPLY_BACKLOG: usize = 32 << 20;
 /// Bytes of entries in one job of the applier.
@@ -233,7 +235,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         #[cfg(debug_assertions)]
         self.assert_consistent();
         let forwarded = self.context.forwarded.expire(now.mono);
-        let own = forwarded.min(self.health.speed.deadline());
+        let own = forwarded.min(self.health.speed.deadline()).min(self.applying.early_due());
         self.next_deadline(now.mono).min(own)
     }
 

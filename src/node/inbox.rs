@@ -56,6 +56,8 @@ pub(crate) enum Request {
     Discovered(Vec<PeerAddress>),
     /// Take a snapshot that covers everything up to here.
     Snapshot(LogIndex),
+    /// A command of `due` was applied, so ask for the next.
+    DueApplied,
     /// The state machine has failed.
     Fail(String),
     /// Report what is in use of the driver's budgets.

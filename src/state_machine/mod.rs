@@ -334,8 +334,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the command that is due at log time `time_us`, such as one that expires leases.
     ///
-    /// The leader asks once a second and proposes the result. Other commands may be applied first, so `apply` must
-    /// check again that the command is still due.
+    /// The leader asks once a second and proposes the result. Once that is applied it asks again, up to 100 times a
+    /// second, so return `None` unless there is work. Other commands may be applied first, so `apply` must check again
+    /// that the command is still due.
     fn due(&self, _time_us: Micros) -> Option<Self::Command> {
         None
     }

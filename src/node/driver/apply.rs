@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
+use super::{APPLY_BACKLOG, APPLY_PIECE, BACKLOG_INTERVAL, Cause, DUE_INTERVAL, Driver, Now};
 use crate::core::{ChangeError, Input};
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
@@ -29,12 +29,21 @@ pub(super) struct Applying {
     /// The last entry and the bytes of each job that the applier has not finished.
     pub(super) backlog: VecDeque<(LogIndex, usize)>,
     pub(super) skips: Skips,
+    /// When the leader calls `due` again at the latest, whatever has become of the last command.
     pub(super) next_due: Micros,
+    /// A command of `due` was applied since the last call, so another may be waiting.
+    pub(super) more_may_be_due: bool,
 }
 
 impl Applying {
     pub(super) fn after(applied: LogIndex) -> Self {
         Self { dispatched: applied, ..Self::default() }
+    }
+
+    /// When to call `due` ahead of the usual interval.
+    pub(super) fn early_due(&self) -> Micros {
+        let last_call = self.next_due.saturating_sub(DUE_INTERVAL);
+        if self.more_may_be_due { last_call + BACKLOG_INTERVAL } else { Micros::MAX }
     }
 }
 
@@ -90,16 +99,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.context.set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
-    /// Asks the state machine, once a second on the leader, for a command that log time makes due.
+    /// Asks the leader's state machine for a command that is due: once a second, and after each such command.
     pub(super) fn request_due_command(&mut self, now: Now) {
-        if now.mono < self.applying.next_due || !self.core.is_leader() || self.stopping {
+        if now.mono < self.applying.next_due.min(self.applying.early_due()) {
             return;
         }
         self.applying.next_due = now.mono + DUE_INTERVAL;
-        if !self.log_time.is_running() {
-            return;
+        self.applying.more_may_be_due = false;
+
+        if self.core.is_leader() && !self.stopping && self.log_time.is_running() {
+            (self.apply)(ApplyJob::Due { time_us: self.log_time.at(now) });
         }
-        (self.apply)(ApplyJob::Due { time_us: self.log_time.at(now) });
     }
 
     /// Answers [`Request::AdvanceTime`](crate::node::inbox::Request::AdvanceTime).
@@ -108,6 +118,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.log_time.advance_to(total);
         // The test asks the state machine itself, and each command would otherwise be likely to come twice.
         self.applying.next_due = now.mono + DUE_INTERVAL;
+        self.applying.more_may_be_due = false;
 
         (self.core.is_leader() && self.log_time.is_running()).then(|| self.log_time.at(now))
     }

@@ -91,6 +91,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         match request {
             Request::Shutdown => self.stop(now),
             Request::Snapshot(index) => self.snapshots.want(index),
+            Request::DueApplied => self.applying.more_may_be_due = true,
             Request::Query(to, query) => self.query(to, query),
             Request::InUse(reply) => drop(reply.send(self.in_use())),
             #[cfg(feature = "testing")]

@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 
 use tokio::sync::oneshot;
 
-use super::drivers::{Drivers, led};
+use super::drivers::{Drivers, led, with_leader};
 use super::quarantine::{commit, equal, failure, restart};
 use super::watching::at_once;
 use crate::core::{Change, Message};
@@ -15,7 +15,7 @@ use crate::error::{LeadershipError, ProposeError, ReadError};
 use crate::node::RaftNode;
 use crate::node::inbox::{ReadWaiter, Request};
 use crate::types::{LogIndex, Micros, NodeId};
-use crate::wal::SyncFault;
+use crate::wal::{SyncFault, SyncPolicy};
 
 const MILLI: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
@@ -217,25 +217,42 @@ fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
 }
 
 #[test]
-fn each_leader_proposes_what_is_due_once_a_second() {
+fn each_leader_proposes_what_is_due_after_a_second_and_then_a_hundred_times_a_second() {
     let (mut drivers, first) = led();
     commit(&mut drivers, first, "due");
     for leader in [first % 3 + 1, first] {
         let former = drivers.leader().expect("a leader");
-        let before = drivers.applied(former).len();
         drivers.transfer(former, Some(leader));
+        drivers.run(SECOND / 10, |_| false);
+        let before = drivers.applied(leader).len();
+        drivers.run(SECOND * 8 / 10, |_| false);
+        assert_eq!(drivers.applied(leader).len(), before);
 
-        for seconds in 0..3 {
-            drivers.run(SECOND / 2, |_| false);
-            assert_eq!(drivers.applied(leader).len(), before + seconds);
-            drivers.run(SECOND / 2, |_| false);
-        }
+        drivers.run(SECOND / 4, |_| false);
+        let before = drivers.applied(leader).len();
+        drivers.run(SECOND, |_| false);
+        assert_eq!(drivers.applied(leader).len(), before + 100);
 
-        drivers.run(SECOND / 2, |_| false);
         let due = drivers.applied(leader).pop().expect("a command");
         let log_time = drivers.node(leader).applied().time_us;
         assert_eq!(due, format!("due {log_time}"));
     }
+}
+
+#[test]
+fn a_lost_command_of_a_timer_is_not_repeated_at_once_and_holds_up_no_later_one() {
+    let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    commit(&mut drivers, leader, "due");
+    assert!(drivers.run(2 * SECOND, |drivers| drivers.applied(leader).len() > 5));
+
+    // The applier has proposed the command, and the driver has not taken it yet.
+    let inbox = Arc::clone(&drivers.node(leader).context.inbox);
+    assert!(drivers.run(SECOND, |_| inbox.enqueue(|queues| queues.proposals.pop().is_some())));
+    let before = drivers.applied(leader).len();
+    drivers.run(SECOND * 9 / 10, |_| false);
+    assert_eq!(drivers.applied(leader).len(), before);
+    drivers.run(SECOND / 2, |_| false);
+    assert!(drivers.applied(leader).len() > before + 10);
 }
 
 #[test]

@@ -11,6 +11,8 @@ use crate::types::Micros;
 const AHEAD_US: Micros = 20_000_000;
 /// A search of all leases takes this many calls, one a second: together less than half of [`AHEAD_US`].
 const PARTS: usize = 8;
+/// The leader calls far more often while many leases expire. Calls this soon after a search make none unless needed.
+const SEARCH_SPACING_US: Micros = 200_000;
 
 /// Finds expired leases without a pause that grows with the number of all: each call searches a part of them,
 /// and notes those that may expire soon.
@@ -25,6 +27,8 @@ pub(crate) struct ExpirySearch {
     until_us: Micros,
     /// The last lease that it has passed; `None` before the first.
     passed: Option<(bool, Id)>,
+    /// When the last part was searched, in active time.
+    searched_us: Option<Micros>,
 }
 
 impl ExpirySearch {
@@ -38,7 +42,9 @@ impl ExpirySearch {
 
     /// The command that removes what has expired at `active_us`, the longest expired first.
     pub(crate) fn expire_command(&mut self, state: &RouterState, active_us: Micros) -> Option<RouterCommand> {
-        self.search_part(state, active_us);
+        if self.searched_us.is_none_or(|searched| searched.abs_diff(active_us) >= SEARCH_SPACING_US) {
+            self.search_part(state, active_us);
+        }
         while self.complete_us < active_us {
             self.search_part(state, active_us);
         }
@@ -54,6 +60,7 @@ impl ExpirySearch {
 
     /// Continues the search of all leases, the sidecars' first, or begins another.
     fn search_part(&mut self, state: &RouterState, active_us: Micros) {
+        self.searched_us = Some(active_us);
         let passed = self.passed.take();
         let (in_services, after) = match &passed {
             Some((in_services, id)) => (*in_services, Some(&**id)),
@@ -153,6 +160,8 @@ mod tests {
                 (second > 30).then(|| RouterCommand::ExpireLeases { sidecars: Vec::new(), services: vec![id(7)] });
             let now_us = second as u64 * 1_000_000;
             assert_eq!(search.expire_command(&state, now_us), expected, "{second}");
+            // The calls of a backlog search nothing more.
+            assert_eq!(search.expire_command(&state, now_us + 10_000).is_some(), second >= 30, "{second}");
 
             let passed = search.passed.as_ref().map(|(_, id)| id.parse::<usize>());
             let passed = passed.map_or(LEASES, |nth| nth.expect("a number") + 1);
