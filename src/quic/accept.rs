@@ -20,6 +20,7 @@ use super::registration::Registered;
 use super::state::Shared;
 use crate::concurrency::lock;
 use crate::core::Class;
+use crate::network::LinkClass;
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, Hello};
 
@@ -110,6 +111,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
                 Reason::Theirs(_) | Reason::Lost(_) if !reason.is_refusal() => {
                     tracing::debug!(%who, %remote, %reason, "the dialer abandoned the connection");
                 }
+                Reason::Ours(CloseCode::Replaced, _) => tracing::debug!(%who, %remote, %reason, "the dialer must wait"),
                 // A process that was paused finds the first packets of attempts that their dialers have given up.
                 Reason::Timeout if known.is_none() && is_connected(&shared, remote) => {
                     tracing::debug!(%who, %remote, "the dialer has connected by another attempt");
@@ -145,7 +147,10 @@ async fn greet(
     };
     *who = Remote::Node(node);
 
-    shared.check_hello(&hello, node, stated)?;
+    shared.check_hello(&hello, node)?;
+    let remote = connection.remote_address();
+    shared.check_other_address(&hello, remote).await?;
+    shared.check_meta_seq(&hello, remote, stated)?;
     check_other_life(shared, &hello)?;
 
     let from = ReplicaId::new(hello.node, hello.incarnation);
@@ -194,8 +199,11 @@ async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
     widen(&link.connection, link.class);
     admit(shared, &link);
     let from = link.connection.remote_address();
-    let stated = &link.facts.peer_address;
-    link.peer.accepted_from(link.class, from, stated);
+    match shared.accepted_elsewhere(link.replica, LinkClass::Control, from) {
+        None => link.peer.accepted_from(link.class, from, &link.facts.peer_address),
+        // It may be a copy, which must not draw this node's dialers to itself.
+        Some(_) => link.peer.wake_class(link.class),
+    }
 
     let first_epoch = link.epoch();
     let end = loop {

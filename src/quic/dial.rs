@@ -548,7 +548,8 @@ impl Dialer {
             other => other?,
         };
 
-        shared.check_hello(&hello, node, &stated)?;
+        shared.check_hello(&hello, node)?;
+        shared.check_meta_seq(&hello, connection.remote_address(), &stated)?;
         let chosen = hello.proto_min == PROTOCOL && hello.proto_max == PROTOCOL;
         if !chosen || hello.class != self.class {
             let why = "the answering hello does not match".to_owned();

@@ -9,7 +9,7 @@
 //! # Where things are
 //! * The handle: `transport`, with its `options`, `limits`, shared `state`, `threads` and `tasks`.
 //! * Connecting: `dial` with `backoff` and `names`, and `accept`. `registration` lists live connections, and `refusals`
-//!   says why others ended.
+//!   says why others ended. `copies` keeps out the copies of a member's directory.
 //! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and
 //!   `congestion` adapt quinn.
 //! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them. `company`
@@ -21,6 +21,7 @@ pub mod certs;
 pub mod company;
 mod compression;
 mod congestion;
+mod copies;
 mod dial;
 mod dial_failures;
 mod family;

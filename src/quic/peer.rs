@@ -34,8 +34,8 @@ pub(super) struct Peer {
     pub(super) is_future_voter: AtomicBool,
     /// Tells the waiting dialer of each class to look again.
     pub(super) changed: [Notify; LinkClass::ALL.len()],
-    /// The source address of the last accepted connection. Peers dial from their listening port, so it
-    /// survives a restart.
+    /// The source address of the peer's control connection, or without one of its last other connection. Peers dial
+    /// from their listening port, so it survives a restart.
     pub(super) last_address: Mutex<Option<SocketAddr>>,
     /// The connected data directory for which an empty one with this ID was last refused, and when.
     pub(super) contested: Mutex<Option<(Incarnation, Instant)>>,
@@ -120,6 +120,11 @@ impl Peer {
     pub(super) fn accepted_from(&self, class: LinkClass, from: SocketAddr, stated: &str) {
         *lock(&self.last_address) = Some(from);
         *lock(&self.stated_address) = can_be_dialled(stated).then(|| stated.to_owned());
+        self.wake_class(class);
+    }
+
+    /// Ends the wait of one dialer, and of the proposals for the peer.
+    pub(super) fn wake_class(&self, class: LinkClass) {
         self.forwards.try_again();
         self.changed(class).notify_one();
     }

@@ -61,6 +61,8 @@ pub(super) struct Shared {
     pub(super) qualities: LinkQualities,
     /// The highest META counter that each incarnation stated.
     pub(super) meta_seqs: Mutex<HashMap<ReplicaId, u64>>,
+    /// The incarnations that have run at two addresses at once, with the latest such pair.
+    pub(super) copied: Mutex<HashMap<ReplicaId, [SocketAddr; 2]>>,
     pub(super) refusals: Refusals,
     /// The newest claim that the node has not seen yet.
     pub(super) claim: Mutex<Option<Claim>>,
@@ -119,6 +121,7 @@ impl Shared {
             ended: Mutex::default(),
             qualities: LinkQualities::default(),
             meta_seqs: Mutex::default(),
+            copied: Mutex::default(),
             refusals: Refusals::default(),
             claim: Mutex::default(),
             unsupported: Mutex::default(),

@@ -1,6 +1,5 @@
 //! The steps between the QUIC handshake and the first frame: certificate names and hellos.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -136,18 +135,8 @@ impl Shared {
         }
     }
 
-    /// The META counters stated so far, to compare with the hello of a connection that begins now.
-    pub(in crate::quic) fn stated(&self) -> HashMap<ReplicaId, u64> {
-        lock(&self.meta_seqs).clone()
-    }
-
-    /// Checks a peer's hello. `stated` are the META counters from before the peer could send it.
-    pub(in crate::quic) fn check_hello(
-        &self,
-        hello: &Hello,
-        node: NodeId,
-        stated: &HashMap<ReplicaId, u64>,
-    ) -> Result<(), Reason> {
+    /// Checks a peer's hello, except for the signs of a [copy](crate::quic::copies).
+    pub(in crate::quic) fn check_hello(&self, hello: &Hello, node: NodeId) -> Result<(), Reason> {
         let genesis = lock(&self.facts).genesis;
         let theirs = hello.facts.genesis;
         let known = Versions::unpack(lock(&self.facts).knows_level);
@@ -191,7 +180,7 @@ impl Shared {
             (CloseCode::FeatureLevel, self.note_unsupported(node, why))
         } else {
             lock(&self.risen_peers).remove(&node);
-            return self.check_meta_seq(hello, stated);
+            return Ok(());
         };
         Err(Reason::Ours(code, why))
     }
@@ -208,21 +197,6 @@ impl Shared {
         };
         *lock(&self.unsupported) = Some(advice.clone());
         advice
-    }
-
-    /// Refuses a data directory whose counter fell: it was restored from an old copy and could vote twice.
-    /// A counter that rose while this hello was in flight is no evidence.
-    fn check_meta_seq(&self, hello: &Hello, before: &HashMap<ReplicaId, u64>) -> Result<(), Reason> {
-        let id = ReplicaId::new(hello.node, hello.incarnation);
-        let stated = hello.facts.meta_seq;
-        if let Some(known) = before.get(&id).filter(|known| stated < **known) {
-            let why = format!("the META counter is {stated}, it was {known} before");
-            return Err(Reason::Ours(CloseCode::RolledBack, why));
-        }
-        let mut seqs = lock(&self.meta_seqs);
-        let highest = seqs.entry(id).or_default();
-        *highest = stated.max(*highest);
-        Ok(())
     }
 
     /// Warns of settings that differ between the nodes, once for all of their connections.

@@ -39,7 +39,7 @@ use crate::quic::transport::new_endpoint;
 use crate::quic::{Credentials, LinkState, RaftTransportService};
 use crate::test_subscriber::Logged;
 use crate::types::{ClusterId, Incarnation};
-use crate::wire::{CloseCode, Hello, SLOW_RETRY};
+use crate::wire::{CloseCode, Hello, Redial, SLOW_RETRY};
 
 /// Longer than a round trip, with quinn's pacing.
 const MOMENT: Duration = Duration::from_millis(40);
@@ -403,6 +403,94 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
 
     let refusals = local.shared.refusals.counts();
     assert_eq!(refusals, [("overloaded", 1), ("timeout", 4)]);
+}
+
+/// Dials node 1 as node 2 with this META counter, and advertises the address that it dials from.
+async fn dial_in(local: &LocalNode, end: &RawEnd, class: LinkClass, meta_seq: u64) -> Result<Call, CloseCode> {
+    let connection = end.dial(at(1), 1, class).await.expect("connected");
+    let mut streams = connection.open_bi().await.expect("a stream");
+    let mut mine = hello(&local.certs, 2, 1, 7);
+    mine.class = class;
+    mine.facts.meta_seq = meta_seq;
+    mine.facts.peer_address = end.local_addr().expect("an address").to_string();
+    send_hello(&mut streams.0, &mine).await.expect("sent");
+
+    let answer = read_hello(&mut streams.1).await;
+    sleep(MOMENT).await;
+    match answer {
+        Ok(hello) => Ok(Call { connection, streams, hello }),
+        Err(Reason::Theirs(code)) => Err(code),
+        Err(other) => panic!("{other}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_of_a_connected_member_is_refused_and_changes_nothing() {
+    for counter_of_copy in [4, 5, 6] {
+        let local = LocalNode::new();
+        let logged = Logged::at(LevelFilter::WARN);
+        local.accept();
+        let original = local.listen(2);
+        let copy = local.listen(3);
+        let first = dial_in(&local, &original, LinkClass::Control, 5).await.expect("let in");
+
+        let refused = dial_in(&local, &copy, LinkClass::Control, counter_of_copy).await;
+        assert_eq!(refused.err(), Some(CloseCode::SecondIncarnation));
+        // This is also how a member with two addresses looks.
+        let of_free_class = dial_in(&local, &copy, LinkClass::Forward, counter_of_copy).await;
+        assert_eq!(of_free_class.is_ok(), counter_of_copy >= 5);
+
+        assert_eq!(first.code(), None);
+        assert_eq!(*lock(&local.peer.last_address), Some(at(2)));
+        assert_eq!(*lock(&local.peer.stated_address), Some(at(2).to_string()));
+        dial_in(&local, &original, LinkClass::Control, 5).await.expect("the original connects again");
+        let log = logged.take().concat();
+        assert!(log.contains("from 127.0.0.1:2, and also dials from 127.0.0.1:3") && !log.contains("delete"), "{log}");
+    }
+}
+
+/// The copy has connected first, as it can after a restart of node 1.
+#[tokio::test(start_paused = true)]
+async fn a_member_behind_its_running_copy_is_not_called_an_old_copy() {
+    for (meets_copy, code) in [(true, CloseCode::SecondIncarnation), (false, CloseCode::RolledBack)] {
+        let local = LocalNode::new();
+        local.accept();
+        let original = local.listen(2);
+        let copy = dial_in(&local, &local.listen(3), LinkClass::Control, 6).await.expect("let in");
+        if meets_copy {
+            for class in [LinkClass::Data, LinkClass::Control] {
+                assert_eq!(dial_in(&local, &original, class, 5).await.err(), Some(code));
+            }
+        }
+
+        close(&copy.connection, CloseCode::Shutdown);
+        sleep(MOMENT).await;
+        assert_eq!(dial_in(&local, &original, LinkClass::Control, 5).await.err(), Some(code));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_was_killed_and_has_moved_gets_in_when_its_old_connection_ends() {
+    let local = LocalNode::new();
+    local.accept();
+    let _killed = dial_in(&local, &local.listen(2), LinkClass::Control, 5).await.expect("let in");
+    local.net.set(at(2), at(1), Link { cut: true, ..Link::default() });
+    local.net.set(at(1), at(2), Link { cut: true, ..Link::default() });
+    let old = local.shared.open_links().remove(0);
+    let ended = tokio::spawn(async move {
+        old.connection.closed().await;
+        Instant::now()
+    });
+
+    let moved = local.listen(3);
+    while let Err(code) = dial_in(&local, &moved, LinkClass::Control, 6).await {
+        assert_eq!(code.redial(), Redial::Backoff);
+    }
+
+    assert!(ended.is_finished());
+    assert!(ended.await.expect("ended").elapsed() < 3 * MOMENT);
+    assert_eq!(*lock(&local.peer.last_address), Some(at(3)));
+    assert_eq!(local.shared.refusals.counts(), []);
 }
 
 async fn connect(end: &RawEnd) -> Connection {
