@@ -38,6 +38,8 @@ impl ClientOptions {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
+    /// The revocation list is read from [beside `ca`](EdgeFiles::crl), unless the key `crl` names it.
+    ///
     /// Paths of certificates are relative to the file. Each key may be left out, so you can also set
     /// [`endpoints`](Self::endpoints) in code. For a company's certificates, the keys are `company_ca`, `company_crl`,
     /// `company_cert`, `company_key`, `verify_host`, `server_name` and `group_readable_keys`. With any of those, the
@@ -62,6 +64,7 @@ pub(crate) struct ClientSettings {
     pub(crate) ca: Option<PathBuf>,
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
+    pub(crate) crl: Option<PathBuf>,
     pub(crate) company_ca: Option<PathBuf>,
     pub(crate) company_crl: Option<PathBuf>,
     pub(crate) company_cert: Option<PathBuf>,
@@ -84,6 +87,7 @@ impl ClientSettings {
             &mut settings.ca,
             &mut settings.cert,
             &mut settings.key,
+            &mut settings.crl,
             &mut settings.company_ca,
             &mut settings.company_crl,
             &mut settings.company_cert,
@@ -98,8 +102,9 @@ impl ClientSettings {
     /// The files of the cluster's own certificates.
     pub(crate) fn own_files(&self) -> Result<Option<EdgeFiles>, ClientSettingsError> {
         match (self.ca.clone(), self.cert.clone(), self.key.clone()) {
-            (Some(ca), Some(cert), Some(key)) => Ok(Some(EdgeFiles { ca, cert, key, crl: None })),
-            (None, None, None) => Ok(None),
+            (Some(ca), Some(cert), Some(key)) => Ok(Some(EdgeFiles { ca, cert, key, crl: self.crl.clone() })),
+            (None, None, None) if self.crl.is_none() => Ok(None),
+            (None, None, None) => Err(self.misused("--crl needs --ca, --cert and --key")),
             _ => Err(self.misused("--ca, --cert and --key must be given together")),
         }
     }
@@ -113,7 +118,7 @@ impl ClientSettings {
     /// for a company's certificates, the files are read again for each new connection.
     pub(crate) fn identity(&self, own: Option<EdgeFiles>) -> Result<Option<EdgeIdentity>, ClientSettingsError> {
         let expected = self.expected_server()?;
-        let of_own = own.iter().flat_map(|own| [&own.ca, &own.cert, &own.key]);
+        let of_own = own.iter().flat_map(|own| [&own.ca, &own.cert, &own.key].into_iter().chain(&own.crl));
         let of_company = [&self.company_ca, &self.company_crl, &self.company_cert, &self.company_key];
         let paths: Vec<&PathBuf> = of_own.chain(of_company.into_iter().flatten()).collect();
         if paths.is_empty() {

@@ -396,7 +396,10 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     if files.is_empty() {
         say!("The certificates were revoked already; no file was changed.")
     } else {
-        say!("Copy {} to every node, which loads them by itself.", files.join(", "))
+        say!("Copy {} to every node, which loads them by itself.", files.join(", "));
+        if !matches!(whom, Revoke::Client(_)) {
+            say!("Clients refuse a revoked node once they have the new client-ca.crl too.");
+        }
     }
     Ok(())
 }

@@ -53,12 +53,16 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_KEY")]
     key: Option<PathBuf>,
 
+    /// Revocation lists of those CAs (PEM), if they are not in client-ca.crl beside --ca
+    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CRL")]
+    crl: Option<PathBuf>,
+
     /// Directory that `certs init` made, in place of --ca, --cert and --key
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
 
-    /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key, and the flags for a
-    /// company's certificates, as in company_ca. Paths are relative to the file
+    /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key, crl, and the flags for
+    /// a company's certificates, as in company_ca. Paths are relative to the file
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
@@ -147,6 +151,7 @@ impl Client {
             ca: args.ca.or(file.ca),
             cert: args.cert.or(file.cert),
             key: args.key.or(file.key),
+            crl: args.crl.clone().or(file.crl),
             ..file
         });
 
@@ -155,7 +160,7 @@ impl Client {
                 ca: dir.join("client-ca.pem"),
                 cert: dir.join("clients/operator.pem"),
                 key: dir.join("clients/operator.key"),
-                crl: Some(dir.join("client-ca.crl")),
+                crl: args.crl,
             }),
             None => settings.own_files().map_err(|error| Failure::new(format!("{error}; or use --certs")))?,
         };

@@ -22,6 +22,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 
 use crate::quic::certs::expiry::{self, End};
+use crate::quic::certs::is_ca_from_secret;
 use crate::quic::company::verifier::Usage;
 use crate::quic::company::{CompanyError, lacks_own_list, skipped_own_cas};
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
@@ -49,6 +50,8 @@ const ALPN: &[u8] = b"h2";
 pub(super) const OWN: &str = "edge";
 const OWN_CA: &str = "client-ca";
 const COMPANY_CA: &str = "client-company-ca";
+/// The file in which `certs` keeps the revocation lists of the client CAs.
+const OWN_LIST: &str = "client-ca.crl";
 
 /// Why certificates or keys cannot be used. Each text names the file and what to do.
 #[derive(Debug, thiserror::Error)]
@@ -141,8 +144,40 @@ pub struct EdgeFiles {
     pub cert: PathBuf,
     /// The own private key; readable by its owner only.
     pub key: PathBuf,
-    /// Revocation lists, one for each certificate of `ca`; without any nothing is revoked.
+    /// Revocation lists, one for each certificate of `ca`. None means the file beside `ca` that has the extension `crl`
+    /// in place of its own, or else `client-ca.crl` there. Only CAs from a secret need no list, since they revoke
+    /// nothing.
     pub crl: Option<PathBuf>,
+}
+
+impl EdgeFiles {
+    /// Where the revocation lists are looked for, in this order.
+    pub(crate) fn list_places(&self) -> Vec<PathBuf> {
+        match &self.crl {
+            Some(named) => vec![named.clone()],
+            None => vec![self.ca.with_extension("crl"), self.ca.with_file_name(OWN_LIST)],
+        }
+    }
+
+    /// The file with the revocation lists, if one is named or lies beside the CAs.
+    pub(crate) fn list(&self) -> Option<PathBuf> {
+        self.crl.clone().or_else(|| self.list_places().into_iter().find(|path| path.exists()))
+    }
+
+    /// Reads the revocation lists for the CAs in `ca`.
+    fn read_list(&self, ca: &Pem) -> Result<Option<Pem>, EdgeTlsError> {
+        if self.crl.is_none() && parse_all(ca, "certificate")?.iter().all(is_ca_from_secret) {
+            return Ok(None);
+        }
+
+        let missing = || {
+            let why = "without this revocation list a revoked certificate would be accepted: copy the one that `certs` \
+                       has written to this place, or name it with the key `crl` (a command also takes --crl)";
+            let source = io::Error::new(io::ErrorKind::NotFound, why);
+            EdgeTlsError::Read { path: self.ca.with_file_name(OWN_LIST), source }
+        };
+        read(&self.list().ok_or_else(missing)?).map(Some)
+    }
 }
 
 impl EdgeIdentity {
@@ -179,8 +214,9 @@ impl EdgeIdentity {
     /// As [`load`](Self::load).
     pub fn load_with(files: &EdgeFiles, access: KeyAccess) -> Result<Self, EdgeTlsError> {
         check_key(&files.key, access)?;
-        let crl = files.crl.as_deref().map(read).transpose()?;
-        Self::parse(read(&files.ca)?, read(&files.cert)?, read(&files.key)?, crl)
+        let ca = read(&files.ca)?;
+        let crl = files.read_list(&ca)?;
+        Self::parse(ca, read(&files.cert)?, read(&files.key)?, crl)
     }
 
     /// Parses PEM texts, each with its place for errors.

@@ -35,6 +35,8 @@ pub use revoke::{Revoke, RevokeReport, revoke};
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
 #[cfg(feature = "server")]
 pub(crate) use secret::IssueTime;
+#[cfg(feature = "client")]
+pub(crate) use secret::is_ca_from_secret;
 pub use secret::{Secret, SecretError};
 
 use super::identity::{ClientRole, Identity, Role, is_name, peer_dns_name};

@@ -185,16 +185,16 @@ impl Certificates {
     }
 
     /// The files that [`edge`](Self::edge) reads.
-    pub(super) fn edge_files(&self) -> Vec<&PathBuf> {
-        let mut files = match &self.edge {
+    pub(super) fn edge_files(&self) -> Vec<PathBuf> {
+        let mut files: Vec<PathBuf> = match &self.edge {
             Some(Source::Files(files)) => {
                 let required = [&files.ca, &files.cert, &files.key];
-                required.into_iter().chain(&files.crl).collect()
+                required.into_iter().cloned().chain(files.list_places()).collect()
             }
-            Some(Source::Secret(..)) => self.own_peer_files(),
+            Some(Source::Secret(..)) => self.own_peer_files().into_iter().cloned().collect(),
             None => Vec::new(),
         };
-        files.extend(self.company_edge.iter().flat_map(CompanyFiles::paths));
+        files.extend(self.company_edge.iter().flat_map(CompanyFiles::paths).cloned());
         files
     }
 
@@ -202,16 +202,17 @@ impl Certificates {
     pub(super) fn warnings(&self, endpoint: &str) -> Vec<String> {
         let mut own_trusts = Vec::new();
         if let Some(Source::Files(files)) = &self.peers {
-            own_trusts.push(("[peers]", &files.ca, Some(&*files.crl)));
+            own_trusts.push(("[peers]", &files.ca, Some(files.crl.clone())));
         }
         if let Some(Source::Files(files)) = &self.edge {
-            own_trusts.push(("[edge]", &files.ca, files.crl.as_deref()));
+            own_trusts.push(("[edge]", &files.ca, files.list()));
         }
 
-        let missing = |&(section, ca, crl): &(_, &PathBuf, _)| match CaBundle::load_own(ca, crl) {
-            Err(missing @ CompanyError::MissingList(_)) => Some(format!("{section} crl: {missing}")),
-            _ => None,
-        };
+        let missing =
+            |(section, ca, crl): &(&str, &PathBuf, Option<PathBuf>)| match CaBundle::load_own(ca, crl.as_deref()) {
+                Err(missing @ CompanyError::MissingList(_)) => Some(format!("{section} crl: {missing}")),
+                _ => None,
+            };
         let missing = own_trusts.iter().filter_map(missing);
 
         let skipped_own =
@@ -301,6 +302,9 @@ fn host_of(address: &str) -> Option<&str> {
     };
     (!matches!(host, "0.0.0.0" | "::") && !host.contains('_')).then_some(host)
 }
+
+#[cfg(all(test, feature = "conveyor"))]
+mod tests;
 
 #[cfg(test)]
 #[test]

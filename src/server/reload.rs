@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
@@ -34,11 +34,10 @@ type Content = Option<(u32, u32, Vec<u8>)>;
 
 impl Seen {
     pub(super) fn now(certificates: &Certificates) -> Self {
-        let contents = |files: Vec<&PathBuf>| files.iter().map(|path| content(path)).collect();
         Self {
             at: IssueTime::now(),
-            peers: contents(certificates.peer_files()),
-            edge: contents(certificates.edge_files()),
+            peers: certificates.peer_files().iter().map(|path| content(path)).collect(),
+            edge: certificates.edge_files().iter().map(|path| content(path)).collect(),
         }
     }
 }

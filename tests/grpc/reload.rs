@@ -393,7 +393,7 @@ fn a_key_file_that_others_can_read_is_refused() {
         ca: write("ca", &certs.ca.client_ca().cert),
         cert: write("cert", &certs.operator.cert),
         key: write("key", &certs.operator.key),
-        crl: None,
+        crl: Some(write("crl", certs.ca.client_crl())),
     };
     let load = |mode| {
         fs::set_permissions(&files.key, fs::Permissions::from_mode(mode)).expect("set");

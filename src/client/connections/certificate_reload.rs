@@ -24,7 +24,7 @@ impl Renewal {
         let files = self.files.get()?;
         // A pipe can be read only once, and opening it again may block.
         let paths = [&files.ca, &files.cert, &files.key];
-        if !paths.iter().all(|path| path.is_file()) {
+        if !paths.into_iter().chain(&files.crl).all(|path| path.is_file()) {
             return lock(&self.latest).clone();
         }
         let usable = EdgeIdentity::load(files).ok().filter(|identity| check(endpoint, Some(identity)).is_ok());

@@ -204,6 +204,16 @@ fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, Certs
     Ok(Authority { backdate: BACKDATE, ..Authority::self_signed(&name, params, key)? })
 }
 
+/// Whether this client CA is derived from a secret, by its name and by rcgen's default end. Any other CA of `certs`
+/// ends after ten years.
+#[cfg(feature = "client")]
+pub(crate) fn is_ca_from_secret(ca: &rustls_pki_types::CertificateDer<'_>) -> bool {
+    x509_parser::parse_x509_certificate(ca).is_ok_and(|(_, ca)| {
+        ca.validity().not_after.timestamp() == CertificateParams::default().not_after.unix_timestamp()
+            && ca.subject().to_string().contains(" client CA ")
+    })
+}
+
 impl ClusterCa {
     /// Derives the CAs of the cluster named `cluster`. Its id depends on the name alone, so it outlasts the secret.
     /// With several secrets, CA certificates and revocation lists are bundles.

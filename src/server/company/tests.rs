@@ -285,6 +285,7 @@ async fn config_check_warns_of_joined_texts_that_do_not_count() {
     for (file, first, second) in [("own.pem", &own, &pod.ca), ("joined.pem", &pod.ca, &own)] {
         fs::write(pod.path(file), first.pem.trim().to_owned() + &second.pem).expect("written");
     }
+    fs::write(pod.path("own.crl"), own.list(&[])).expect("written");
     let own = "client_ca = 'own.pem'\ncert = 'tls.crt'\nkey = 'tls.key'";
     let said = pod.check(&(SETTINGS.replacen("ca.crt", "joined.pem", 1) + own)).await;
     for file in ["own.pem", "joined.pem"] {
