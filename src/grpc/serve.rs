@@ -114,13 +114,23 @@ impl Edge {
     /// Open connections are closed if their certificate is revoked or leads to no CA of the new bundle, but not if it
     /// has expired. A connection with a company's certificate ends at that expiry by itself. Does nothing without TLS.
     ///
+    /// A certificate that a list of the cluster's own CAs has named stays revoked, even if a later list lacks it.
+    ///
     /// # Errors
-    /// If the certificate is not that of this node's edge, or the parts do not match; the old ones then stay in
-    /// force.
+    /// If the certificate is not that of this node's edge, or the parts do not match. The old ones then stay in
+    /// force, and the edge also refuses what the new lists name.
     pub fn reload(&self, identity: &EdgeIdentity) -> Result<EdgeReload, EdgeTlsError> {
         match &self.trust {
             Some(trust) => trust.reload(identity),
             None => Ok(EdgeReload::default()),
+        }
+    }
+
+    /// Also refuses these certificates, although the files with their lists were refused.
+    #[cfg(feature = "server")]
+    pub(crate) fn revoke(&self, more: &crate::quic::certs::revocations::Revocations) {
+        if let Some(trust) = &self.trust {
+            trust.revoke(more);
         }
     }
 

@@ -6,8 +6,6 @@ mod company;
 #[cfg(feature = "server")]
 mod partial_reload;
 mod reloading;
-#[cfg(feature = "server")]
-mod revocations;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +21,9 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 
 use crate::quic::certs::expiry::{self, End};
 use crate::quic::certs::is_ca_from_secret;
+use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::Usage;
-use crate::quic::company::{CompanyError, lacks_own_list, skipped_own_cas};
+use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
@@ -245,6 +244,20 @@ impl EdgeIdentity {
         self.omits_files
             || lacks_own_list(&self.ca, &self.crls)
             || self.company.cas.as_ref().is_some_and(|cas| cas.skipped().is_some())
+    }
+
+    /// All that counts as revoked for an edge with this identity.
+    pub(super) fn revocations(&self) -> Revocations {
+        let of_company = self.company.cas.as_ref().map_or(&[][..], CaBundle::crls);
+        let mut all = Revocations::new(&self.crls, of_company);
+        all.add(&self.company.also_revoked);
+        all
+    }
+
+    /// This identity, which also refuses the clients that `more` names.
+    pub(super) fn refusing(mut self, more: &Revocations) -> Self {
+        Arc::make_mut(&mut self.company.also_revoked).add(more);
+        self
     }
 
     /// When a node's certificate and its CAs expire.

@@ -14,6 +14,7 @@ mod inspect;
 pub(super) mod key_file;
 mod peer_trust;
 pub(super) mod reload;
+pub(crate) mod revocations;
 mod revoke;
 mod rotate;
 mod secret;

@@ -19,7 +19,7 @@ impl<'a> Registered<'a> {
         link.close_if_unfit_for_voter();
         // A reload verifies registered links only, so a link that registers later is verified here. quinn
         // verifies an accepted connection by the credentials from when its first packet arrived.
-        if !link.dialled || link.generation != shared.generation() {
+        if !link.dialled || link.generation != shared.generation() || shared.is_revoked(&link.connection) {
             let _ = shared.reverify(link);
         }
         if shared.strict_expiry {

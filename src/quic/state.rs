@@ -10,6 +10,7 @@ use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
 use super::certs::credentials::Credentials;
+use super::certs::revocations::Revocations;
 use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
@@ -106,7 +107,11 @@ impl Shared {
         let shared = Arc::new(Self {
             me: ReplicaId::new(options.credentials.node(), options.incarnation),
             cluster: options.credentials.cluster(),
-            current: Mutex::new(Generation { number: 1, credentials: options.credentials.clone() }),
+            current: Mutex::new(Generation {
+                number: 1,
+                credentials: options.credentials.clone(),
+                revoked: options.credentials.own_revocations(),
+            }),
             has_trusted_company: options.credentials.peer_name().is_some().into(),
             endpoint: Mutex::default(),
             strict_expiry: options.strict_expiry,
@@ -241,6 +246,8 @@ impl Shared {
 pub(super) struct Generation {
     pub(super) number: u64,
     pub(super) credentials: Credentials,
+    /// What earlier and refused lists have named. TLS does not know of it, so it is checked before the hello.
+    pub(super) revoked: Revocations,
 }
 
 #[cfg(test)]

@@ -196,6 +196,8 @@ impl RaftTransport {
     /// code `revoked`. Those whose certificate leads to no CA of the new bundle are closed one by one, ten a
     /// second, and their dialers reconnect at once.
     ///
+    /// A certificate that a list of the cluster's own CAs has named stays revoked, even if a later list lacks it.
+    ///
     /// # Errors
     /// If they belong to another node or cluster, or the transport has ended; the old credentials then
     /// stay in force.
@@ -398,6 +400,12 @@ impl TransportObserver {
     /// As [`RaftTransport::reload`].
     pub fn reload(&self, credentials: Credentials) -> Result<ReloadReport, ReloadError> {
         self.0.reload(credentials)
+    }
+
+    /// Also refuses these certificates, although the files with their lists were refused.
+    #[cfg(feature = "server")]
+    pub(crate) fn revoke(&self, more: &super::certs::revocations::Revocations) {
+        self.0.revoke(more);
     }
 
     /// Sets the compression of later streams. A node takes it from

@@ -3,7 +3,7 @@
 mod edge_reload;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustls_pki_types::{ServerName, UnixTime};
 
@@ -14,8 +14,9 @@ use super::own_command::own_command;
 use crate::grpc::{EdgeFiles, EdgeIdentity, ExpectedServer};
 use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;
+use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::{Chain, Usage, explain};
-use crate::quic::company::{CaBundle, CompanyError, NO_LIST, skipped_own_cas};
+use crate::quic::company::{CaBundle, CompanyError, NO_LIST, readable_lists, skipped_own_cas};
 use crate::quic::tls::Clock;
 use crate::quic::{CredentialFiles, KeyAccess, Secret};
 use crate::types::NodeId;
@@ -167,6 +168,24 @@ impl Certificates {
         }))
     }
 
+    /// What the lists of `[peers]` name now, even if its other files are unusable.
+    pub(super) fn peer_revocations(&self) -> Revocations {
+        let own = match &self.peers {
+            Some(Source::Files(files)) => Some(&*files.crl),
+            _ => None,
+        };
+        revocations(own, Some(&self.company_peers.files))
+    }
+
+    /// The same for `[edge]`.
+    pub(super) fn edge_revocations(&self) -> Revocations {
+        let own = match &self.edge {
+            Some(Source::Files(files)) => files.list(),
+            _ => None,
+        };
+        revocations(own.as_deref(), self.company_edge.as_ref())
+    }
+
     pub(super) fn edge_is_from_secret(&self) -> bool {
         matches!(self.edge, Some(Source::Secret(..)))
     }
@@ -245,6 +264,11 @@ impl Certificates {
             explain(checked.err()?)
         ))
     }
+}
+
+fn revocations(own: Option<&Path>, company: Option<&CompanyFiles>) -> Revocations {
+    let read = |path: Option<&Path>| path.map(readable_lists).unwrap_or_default();
+    Revocations::new(&read(own), &read(company.and_then(|files| files.crl.as_deref())))
 }
 
 fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failure> {

@@ -14,7 +14,7 @@ use crate::types::{ClusterId, NodeId};
 pub(super) struct CompanyFiles {
     section: &'static str,
     ca: Option<PathBuf>,
-    crl: Option<PathBuf>,
+    pub(super) crl: Option<PathBuf>,
     cert_and_key: Option<[PathBuf; 2]>,
     access: KeyAccess,
     /// The files of the cluster's own CAs, of both sections.

@@ -151,9 +151,14 @@ impl<S> Server<S> {
     /// Loads secrets, certificates and revocation lists at once, as SIGHUP does for [`ServerBuilder::run`]. The server
     /// also notices changed files by itself, within a few seconds. The settings are not read again.
     ///
+    /// # Revocations
+    /// A listener takes the additions of every list that it can read, even if it refuses its files. What a list of the
+    /// cluster's own CAs has named stays revoked until the node restarts. What a company's list has named stays so
+    /// until the listener takes a reload whole. While the listener for peers refuses its files, it makes one exception,
+    /// for the intermediates of its own chain.
+    ///
     /// # A company's files that are refused
-    /// The listener for peers keeps all its old files. The client edge takes a part of the new ones, so that a
-    /// revocation need not wait for a good certificate:
+    /// The listener for peers keeps its old files. The client edge takes a part of the new ones:
     ///
     /// * **If the new certificate is unusable, the edge admits no client that it refused before**, since the files may
     ///   be a stale copy. Unusable means unreadable, outside its dates or not for servers. The edge keeps its
@@ -168,9 +173,6 @@ impl<S> Server<S> {
     ///
     /// If the CAs have changed and lack the old certificate's root, the edge takes them only with a usable new
     /// certificate. Otherwise it keeps all old files, as it does if CAs or lists are unreadable.
-    ///
-    /// Until the edge takes a reload whole, it also refuses every certificate that its old lists or a later one have
-    /// named.
     ///
     /// # Errors
     /// If the server has ended, or if files were refused. The listener that they are for then keeps the old ones, or

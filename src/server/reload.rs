@@ -87,6 +87,7 @@ pub(super) async fn run(
         let renews = is_due && !clients.refused;
         let clients = clients.reload(now.edge, at_once || renews, || {
             reload_edge(certificates, edge, is_new, &mut last_kept, || installed = before.clone())
+                .inspect_err(|_| edge.revoke(&certificates.edge_revocations()))
         });
 
         if let Some(request) = request {
@@ -130,9 +131,13 @@ impl Watched {
     }
 }
 
+/// Of files that are refused, the revocations count.
 fn reload_peers(certificates: &Certificates, node: &AnyNode) -> Result<(), Failure> {
-    node.reload_credentials(certificates.peers()?)?;
-    Ok(())
+    let reloaded = certificates.peers().and_then(|new| Ok(node.reload_credentials(new)?));
+    if let (Err(_), Some(transport)) = (&reloaded, node.transport()) {
+        transport.revoke(&certificates.peer_revocations());
+    }
+    reloaded.map(drop)
 }
 
 /// Installs what is usable. It also fails if the edge keeps only a part of the old files, so that it is tried again.

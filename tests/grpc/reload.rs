@@ -147,21 +147,17 @@ async fn a_revoked_client_is_disconnected_and_others_stay() {
     let again = one.edge.reload(&two.revoking);
     assert_eq!(again.expect("taken up").kept, 1);
 
-    // The other one in its place, and back: each time the newest list counts and no other.
+    // A list that names only the other client undoes nothing, and it counts beside another node's certificate.
     let authority = one.certs.ca.client_ca();
-    let list = crl(&ca_of(authority), 7);
-    let other = with(&[authority.cert.as_str()], &[list], &one.certs.nodes[0].edge);
-    for (revoking, out, stays) in
-        [(&other, ("good", 7), ("bad", REVOKED)), (&two.revoking, ("bad", REVOKED), ("good", 7))]
-    {
-        assert_eq!(one.edge.reload(revoking).expect("taken up").closed, 1);
-        let refused = router(&one, &client_of(&one, out.0, out.1)).await;
-        assert!(refused.is_none(), "{out:?}");
-        let mut again = router(&one, &client_of(&one, stays.0, stays.1)).await;
-        let again = again.as_mut().expect("let in again");
-        propose(again, sidecar("again")).await.expect("it carries");
-        // This connection is the only one, so that the next list has one to close.
-        two.good = again.clone();
+    let lists = [crl(&ca_of(authority), 7)];
+    let cas = [authority.cert.as_str()];
+    one.edge.reload(&with(&cas, &lists, &edge(&one.certs, 2, &ca_of(authority)))).expect_err("not its own");
+    assert!(is_cut(&mut two.good).await);
+    for taken in [with(&cas, &lists, &one.certs.nodes[0].edge), two.revoking.clone()] {
+        one.edge.reload(&taken).expect("taken up");
+        for (name, serial, is_let_in) in [("good", 7, false), ("bad", REVOKED, false), ("third", 8, true)] {
+            assert_eq!(router(&one, &client_of(&one, name, serial)).await.is_some(), is_let_in, "{name}");
+        }
     }
     one.stop().await;
 }

@@ -112,7 +112,7 @@ fn pass_on(from: &mut Node, to: NodeId) -> Receiver<Forwarded> {
     answer
 }
 
-/// Revoked, let in again since a list was wrong, and revoked once more.
+/// Revoked, let in again with a new certificate, and revoked once more.
 #[test]
 fn a_revoked_peer_is_disconnected() {
     let logs = logs();
@@ -125,15 +125,16 @@ fn a_revoked_peer_is_disconnected() {
     one.both_up(2);
     two.both_up(1);
     // Two classes, dialled and accepted; then also what a proposal went by.
-    for (generation, links) in [(2, 4), (4, 5)] {
-        let report = one.transport.reload(issued.credentials(1, serial(2)));
+    for (generation, links, held, next) in [(2, 4, serial(2), 9001), (5, 5, 9001, 9002)] {
+        let report = one.transport.reload(issued.credentials(1, held));
         let report = report.expect("taken up");
         let closed = (report.kept, report.revoked, report.untrusted);
         assert_eq!((report.generation, closed), (generation, (0, links, 0)));
         let (_, why) = two.down(1, Class::Control);
         assert!(why.contains("revoked"), "{why}");
         one.down(2, Class::Control);
-        // Nor does it come back, and nothing is passed on to it.
+        one.transport.reload(issued.credentials(1, serial(3))).expect("taken up");
+        // Nor does it come back with a list that lacks it, and nothing is passed on to it.
         let refused = pass_on(&mut one, 2).recv_timeout(WAIT);
         // Unknown if it was written to a connection that was just being closed.
         let unknown = matches!(refused, Ok(Ok(ForwardOutcome::Unknown { .. })));
@@ -144,9 +145,12 @@ fn a_revoked_peer_is_disconnected() {
         });
         assert_eq!(back, None);
         assert!(one.transport.stats().is_empty());
-        // With a list that does not name it, all reconnects at once, long before the next attempt is due.
+        // With a new certificate all reconnects at once, long before the next attempt is due.
+        let mut leaf = Leaf::peer(issued.certs.ca.cluster(), 2);
+        leaf.serial = next;
+        two.transport.reload(issued.with_pair(&leaf.signed_by(&issued.ca), 1).expect("fresh")).expect("taken up");
         let again = one.transport.reload(issued.credentials(1, serial(3)));
-        assert_eq!(again.expect("taken up").generation, generation + 1);
+        assert_eq!(again.expect("taken up").generation, generation + 2);
         one.both_up(2);
         two.both_up(1);
         let answer = pass_on(&mut one, 2);
@@ -286,15 +290,16 @@ fn new_credentials_apply_from_the_next_handshake() {
         _ => None,
     });
     assert_eq!(met, None, "the old certificate was shown");
-    // With what it then takes up it needs not wait until it dials again by itself.
+    // With the next certificate it is let in, as soon as a reload ends the wait of its dialers.
+    assert_eq!(renew(9002), 4);
     third.transport.reload(issued.credentials(3, 1)).expect("taken up");
     third.both_up(1);
     // Renewed again, and the one before revoked: what stands began with that, what begins now does not.
-    assert_eq!(renew(9002), 6);
-    let report = third.transport.reload(issued.credentials(3, 9001));
+    assert_eq!(renew(9003), 6);
+    let report = third.transport.reload(issued.credentials(3, 9002));
     assert_eq!(report.expect("taken up").revoked, 2);
     third.both_up(1);
-    let report = third.transport.reload(issued.credentials(3, 9002));
+    let report = third.transport.reload(issued.credentials(3, 9003));
     assert_eq!(report.expect("taken up").revoked, 2);
 }
 

@@ -12,6 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
 use crate::quic::certs::expiry::{End, ExpiryMonitor};
+use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::{Chain, TrustKind, explain, refusal};
 use crate::quic::company::{PeerName, StatedName};
 use crate::quic::tls::{TrustError, verify_without_dates};
@@ -38,7 +39,6 @@ pub(crate) struct Trust {
 /// What a reload replaces.
 pub(super) struct InForce {
     pub(super) acceptor: TlsAcceptor,
-    #[cfg(feature = "server")]
     identity: EdgeIdentity,
     clients: ClientTrust,
     ends: Vec<End>,
@@ -47,14 +47,15 @@ pub(super) struct InForce {
 
 impl InForce {
     fn new(identity: &EdgeIdentity) -> Result<Arc<Self>, EdgeTlsError> {
+        // webpki reads only the first list of an issuer, and a file may have an older one before the newest.
+        let identity = identity.clone().refusing(&identity.revocations().lasting());
         let clients = identity.client_trust()?;
         Ok(Arc::new(Self {
             acceptor: TlsAcceptor::from(identity.server(clients.verifier())?),
-            #[cfg(feature = "server")]
-            identity: identity.clone(),
             clients,
             ends: identity.ends(),
             lists: identity.lists(),
+            identity,
         }))
     }
 
@@ -110,12 +111,36 @@ impl Trust {
         self.state().identity.clone()
     }
 
-    /// Replaces the certificates, and closes connections that the new ones do not trust.
+    /// Replaces the certificates, and closes connections that the new ones do not trust. Of an identity that is
+    /// refused, the revocations count.
     pub(crate) fn reload(&self, identity: &EdgeIdentity) -> Result<EdgeReload, EdgeTlsError> {
-        identity.check_own(self.cluster, self.node)?;
-        let new = InForce::new(identity)?;
+        let replaced = identity.check_own(self.cluster, self.node).and_then(|()| {
+            let state = self.state();
+            let new = InForce::new(&identity.clone().refusing(&state.identity.revocations().lasting()))?;
+            Ok(self.install(state, new))
+        });
+        let report = replaced.inspect_err(|_| self.revoke(&identity.revocations()))?;
 
-        let mut state = self.state();
+        // Operators switch to a new CA once they see the usual line.
+        let outcome = match identity.is_partial() {
+            true => "client edge certificates are only partly in force: see `config check`",
+            false => "reloaded client edge certificates",
+        };
+        tracing::info!(kept = report.kept, closed = report.closed, "{outcome}");
+        Ok(report)
+    }
+
+    /// Keeps the certificates, and also refuses the clients that `more` names.
+    pub(crate) fn revoke(&self, more: &Revocations) {
+        let state = self.state();
+        let has_news = state.identity.revocations().add(more);
+        if has_news {
+            let new = InForce::new(&state.identity.clone().refusing(more));
+            self.install(state, new.expect("the same certificates are in force"));
+        }
+    }
+
+    fn install(&self, mut state: MutexGuard<'_, Arc<InForce>>, new: Arc<InForce>) -> EdgeReload {
         *state = new;
         let (kept, closed) = self.connections.retain(|client| {
             let Err(why) = state.reverify(client) else {
@@ -128,14 +153,7 @@ impl Trust {
         });
         drop(state);
         self.reloaded.notify_one();
-
-        // Operators switch to a new CA once they see the usual line.
-        let outcome = match identity.is_partial() {
-            true => "client edge certificates are only partly in force: see `config check`",
-            false => "reloaded client edge certificates",
-        };
-        tracing::info!(kept, closed, "{outcome}");
-        Ok(EdgeReload { kept, closed })
+        EdgeReload { kept, closed }
     }
 
     /// Names the client of a handshake that has `used` these certificates, and registers its connection. A reload since

@@ -9,9 +9,8 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, ConfigBuilder, Error, WantsVerifier};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-#[cfg(feature = "server")]
-use super::revocations::Revocations;
 use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
+use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::{Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
 use crate::quic::tls::Clock;
@@ -47,11 +46,9 @@ pub(super) struct Company {
     pub(super) cas: Option<CaBundle>,
     pub(super) certificate: Option<CompanyCertificate>,
     server: Option<ExpectedServer>,
-    /// What a node refuses beside its lists, under either trust, until it takes a reload whole.
-    #[cfg(feature = "server")]
+    /// What a node refuses beside its lists, under either trust.
     pub(super) also_revoked: Arc<Revocations>,
-    /// Identities without lists, whose CAs must accept a client too until then.
-    #[cfg(feature = "server")]
+    /// Identities without lists, whose CAs must accept a client too until the node takes a reload whole.
     pub(super) also_required: Arc<Vec<EdgeIdentity>>,
 }
 
@@ -114,7 +111,6 @@ impl EdgeIdentity {
             Some(cas) if self.ca.is_empty() => ClientTrust::Company(cas, None),
             Some(cas) => ClientTrust::Company(cas, Some(self.own_client_verifier()?)),
         };
-        #[cfg(feature = "server")]
         if !self.company.also_revoked.is_empty() || !self.company.also_required.is_empty() {
             return Ok(ClientTrust::Narrowed {
                 trust: Box::new(trust),
@@ -159,7 +155,6 @@ pub(in crate::grpc) enum ClientTrust {
     Own(Arc<dyn ClientCertVerifier>),
     Company(CaBundle, Option<Arc<dyn ClientCertVerifier>>),
     /// A trust without the certificates that are `revoked`, or that one of the `required` trusts refuses.
-    #[cfg(feature = "server")]
     Narrowed {
         trust: Box<Self>,
         required: Vec<Self>,
@@ -177,7 +172,6 @@ impl ClientTrust {
                 let own = own.as_ref().map(|own| by_own(own).and_then(|()| cas.check_absent(chain)));
                 either_trust(own, || cas.verify(chain, Usage::Client, at))
             }
-            #[cfg(feature = "server")]
             Self::Narrowed { trust, required, revoked } => {
                 let kind = trust.verify(chain, at)?;
                 if revoked.names(chain.leaf) {
@@ -207,7 +201,6 @@ impl ClientTrust {
             Self::Own(_) => Ok(TrustKind::Own),
             Self::Company(_, None) => Ok(TrustKind::Company),
             Self::Company(_, Some(_)) => self.verify(accepted, UnixTime::now()),
-            #[cfg(feature = "server")]
             Self::Narrowed { trust, .. } => trust.kind_of(accepted),
         }
     }
@@ -223,7 +216,6 @@ impl ClientTrust {
                 hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
                 client_verifier(hints, false, move |chain, now| trust.verify(chain, now).map(drop))
             }
-            #[cfg(feature = "server")]
             Self::Narrowed { trust, required, .. } => {
                 let mut hints = trust.verifier().root_hint_subjects().to_vec();
                 // A client with several certificates would choose one from a CA that was removed.

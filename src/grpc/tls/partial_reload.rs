@@ -5,10 +5,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls_pki_types::CertificateDer;
 
 use super::EdgeIdentity;
-use super::revocations::Revocations;
 use crate::quic::company::CaBundle;
 
 impl EdgeIdentity {
@@ -27,14 +26,8 @@ impl EdgeIdentity {
     }
 
     /// This identity, which also refuses every certificate that counts as revoked for one of the `others`.
-    pub(crate) fn with_revocations_of(mut self, others: [&Self; 2]) -> Self {
-        let mut revoked = Revocations::default();
-        for other in others {
-            revoked.add(&other.company.also_revoked);
-            revoked.add_lists(other.all_lists());
-        }
-        self.company.also_revoked = Arc::new(revoked);
-        self
+    pub(crate) fn with_revocations_of(self, others: [&Self; 2]) -> Self {
+        others.iter().fold(self, |identity, other| identity.refusing(&other.revocations()))
     }
 
     /// This identity, marked as the result of a partial reload, which the log does not confirm.
@@ -59,11 +52,6 @@ impl EdgeIdentity {
     fn all_cas(&self) -> [BTreeSet<&[u8]>; 2] {
         let of_company = self.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
         [&self.ca[..], of_company].map(|cas| cas.iter().map(AsRef::as_ref).collect())
-    }
-
-    fn all_lists(&self) -> impl Iterator<Item = &CertificateRevocationListDer<'static>> {
-        let of_company = self.company.cas.iter().flat_map(CaBundle::crls);
-        self.crls.iter().chain(of_company)
     }
 
     /// The verifier of handshakes with an edge of this identity.

@@ -14,6 +14,7 @@ use super::credentials_error::CredentialsError;
 use super::expiry::{End, company_ends, ends};
 use super::key_file::KeyAccess;
 use super::peer_trust::{CompanyTrust, Holder, OwnTrust, PeerTrust};
+use super::revocations::Revocations;
 use crate::quic::company::verifier::{Chain, explain_own};
 use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, PeerName, lacks_own_list, skipped_own_cas};
 use crate::quic::identity::{Identity, IdentityError, Role};
@@ -343,6 +344,16 @@ impl Credentials {
         let verify = |at| self.0.parts.trust.verify(chain, holder, at);
         verify_without_dates(chain.leaf, now, verify)?;
         if strict { verify(now).map_err(|error| TrustError::Untrusted(error.to_string())) } else { Ok(()) }
+    }
+
+    /// What the lists of the cluster's own CAs name.
+    pub(crate) fn own_revocations(&self) -> Revocations {
+        self.0.parts.trust.own_revocations()
+    }
+
+    /// The chain that this node presents.
+    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.0.parts.key.cert
     }
 
     pub(crate) fn clock(&self) -> &Clock {

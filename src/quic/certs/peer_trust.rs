@@ -12,6 +12,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName,
 
 use super::credentials_error::CredentialsError;
 use super::expiry::{self, End};
+use super::revocations::Revocations;
 use crate::quic::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::quic::company::{CaBundle, CompanyError, PeerName};
 use crate::quic::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
@@ -46,6 +47,7 @@ pub(super) struct OwnTrust {
     cluster: ClusterId,
     cas: Vec<CertificateDer<'static>>,
     lists: Vec<(String, UnixTime)>,
+    revoked: Arc<Revocations>,
     dialers: Arc<PeerVerifier>,
     acceptors: Arc<WebPkiServerVerifier>,
 }
@@ -66,6 +68,7 @@ impl OwnTrust {
             cluster,
             cas,
             lists: expiry::lists(OWN_CA, crls),
+            revoked: Arc::new(Revocations::new(crls, &[])),
             dialers: dialer_verifier(cluster, Arc::clone(&roots), crls)?,
             acceptors: acceptor_verifier(roots, crls)?,
         })
@@ -134,6 +137,11 @@ impl PeerTrust {
             Self::Own(_) => None,
             Self::Company(company, _) => Some(company),
         }
+    }
+
+    /// What the lists of the cluster's own CAs name.
+    pub(super) fn own_revocations(&self) -> Revocations {
+        self.own().map(|own| Revocations::clone(&own.revoked)).unwrap_or_default()
     }
 
     /// The rule for handshakes, hellos and rechecks alike.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quinn::{ServerConfig, TransportConfig};
+use quinn::{Connection, ServerConfig, TransportConfig};
 use rustls_pki_types::UnixTime;
 
 use super::credentials::Credentials;
@@ -121,6 +121,11 @@ impl Shared {
             endpoint.set_server_config(Some(server_config(&new, transport)));
             let mut current = lock(&self.current);
             current.number += 1;
+            // A renewal from the secret has read no files.
+            if generation.is_none() {
+                current.revoked = current.revoked.lasting();
+            }
+            current.revoked.add(&new.own_revocations());
             current.credentials = new;
             report.generation = current.number;
         }
@@ -129,6 +134,23 @@ impl Shared {
         self.wake_dialers();
         self.reloaded.notify_one();
         Ok(report)
+    }
+
+    /// Takes what the lists of refused files name, and closes the connections that this revokes.
+    #[cfg(feature = "server")]
+    pub(crate) fn revoke(&self, more: &super::revocations::Revocations) {
+        if lock(&self.current).revoked.add(more) {
+            self.reverify_all(&mut ReloadReport::default());
+        }
+    }
+
+    /// Whether a list that need not be in force has named a certificate of the peer. An intermediate of this node's own
+    /// chain does not count: the node has refused its files for that very entry, and all nodes would lose each other.
+    pub(crate) fn is_revoked(&self, connection: &Connection) -> bool {
+        let current = lock(&self.current);
+        let own_issuers = current.credentials.chain().get(1..).unwrap_or_default();
+        !current.revoked.is_empty()
+            && chain_of(connection).iter().any(|one| current.revoked.names(one) && !own_issuers.contains(one))
     }
 
     /// A dialer that waits after a refusal may succeed now.
@@ -221,6 +243,9 @@ impl Shared {
     }
 
     fn judge(&self, link: &Link, with_dates: bool) -> Result<(), TrustError> {
+        if self.is_revoked(&link.connection) {
+            return Err(TrustError::Revoked);
+        }
         let credentials = lock(&self.current).credentials.clone();
         let chain = chain_of(&link.connection);
         credentials.reverify(&chain, link.peer.node, link.dialled, with_dates)

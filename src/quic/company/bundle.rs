@@ -213,6 +213,11 @@ impl CaBundle {
         &self.0.cas
     }
 
+    #[cfg(feature = "client")]
+    pub(crate) fn crls(&self) -> &[CertificateRevocationListDer<'static>] {
+        &self.0.crls
+    }
+
     pub(crate) fn subjects(&self) -> Vec<DistinguishedName> {
         self.0.roots.subjects()
     }

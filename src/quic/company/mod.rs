@@ -41,4 +41,6 @@ pub use error::CompanyError;
 #[cfg(feature = "client")]
 pub(crate) use name::names_in;
 pub use name::{PeerName, StatedName};
+#[cfg(feature = "server")]
+pub(crate) use pem::readable_lists;
 pub(crate) use pem::skipped_own_cas;

@@ -68,6 +68,13 @@ impl Pem {
     }
 }
 
+/// The revocation lists that can be read in a file, whatever else is wrong with it.
+#[cfg(feature = "server")]
+pub(crate) fn readable_lists(path: &Path) -> Vec<rustls_pki_types::CertificateRevocationListDer<'static>> {
+    let text = Pem::read(path).map(|pem| pem.separated().text).unwrap_or_default();
+    PemObject::pem_slice_iter(&text).map_while(Result::ok).collect()
+}
+
 /// The warning about joined or indented texts among the cluster's own CAs. They do not count, since such a CA can
 /// issue any identity.
 pub(crate) fn skipped_own_cas(from: &str, text: &[u8]) -> Option<String> {

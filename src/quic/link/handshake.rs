@@ -78,11 +78,18 @@ async fn read_exact(recv: &mut RecvStream, out: &mut [u8]) -> Result<(), Reason>
     }
 }
 
+fn revoked() -> Reason {
+    Reason::Ours(CloseCode::Revoked, "its certificate was revoked".to_owned())
+}
+
 impl Shared {
     /// The node that the peer's certificate names by its URI. TLS has verified the chain, but rustls' verifier of the
     /// dialer does not know that name. None if the chain may be a company's: then [`check_holder`](Self::check_holder)
     /// has to follow.
     pub(in crate::quic) fn named_node(&self, connection: &Connection) -> Result<Option<NodeId>, Reason> {
+        if self.is_revoked(connection) {
+            return Err(revoked());
+        }
         if self.has_trusted_company.load(Ordering::SeqCst) {
             return Ok(None);
         }
@@ -103,10 +110,7 @@ impl Shared {
         // TLS has just checked the dates.
         match credentials.reverify(&chain_of(connection), node, dialled, false) {
             Ok(()) => Ok(node),
-            Err(TrustError::Revoked) => {
-                let why = "its certificate was revoked".to_owned();
-                Err(Reason::Ours(CloseCode::Revoked, why))
-            }
+            Err(TrustError::Revoked) => Err(revoked()),
             Err(TrustError::Untrusted(why)) => Err(Reason::Certificate(explain(why), Flaw::Other)),
         }
     }

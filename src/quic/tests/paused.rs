@@ -633,6 +633,37 @@ async fn a_backdated_certificate_is_cut_when_it_or_its_intermediate_expires() {
     }
 }
 
+#[cfg(feature = "server")]
+#[tokio::test(start_paused = true)]
+async fn a_refused_list_cuts_the_peers_of_an_intermediate_unless_that_has_also_signed_this_node() {
+    use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
+
+    use crate::quic::certs::revocations::Revocations;
+
+    let root = TestCa::new("root");
+    let [revoked, other] = ["revoked", "other"].map(|name| TestCa::below(Some(&root), name));
+    let list = CertificateRevocationListDer::from_pem_slice(root.list(&[revoked.serial]).as_bytes()).expect("a list");
+    for (own_issuer, code) in [(&other, Some(CloseCode::Revoked)), (&revoked, None)] {
+        let local = LocalNode::new();
+        let credentials = |node, issuer: &TestCa| {
+            let certificate = issuer.issue(&["raft.test"]).certificate();
+            let name = "raft.test".parse().expect("a name");
+            Credentials::from_company(local.shared.cluster, node, certificate, root.bundle(), name).expect("usable")
+        };
+        *lock(&local.shared.endpoint) = Some(local.endpoint.clone());
+        local.shared.reload(credentials(1, own_issuer)).expect("reloaded");
+        local.accept();
+        let mut theirs = options(&local.certs, 2);
+        theirs.credentials = credentials(2, &revoked);
+        let two = RawEnd::over(theirs, local.net.socket(at(2))).expect("an endpoint");
+        let call = local.greet(connect(&two).await, 2).await;
+
+        local.shared.revoke(&Revocations::new(&[], std::slice::from_ref(&list)));
+        sleep(MOMENT).await;
+        assert_eq!(call.code(), code);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_closed_but_registered_connection_does_not_keep_out_another_incarnation() {
     let local = LocalNode::new();

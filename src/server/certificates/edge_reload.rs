@@ -44,7 +44,7 @@ pub(in crate::server) struct Decision {
     pub(in crate::server) kept: Option<String>,
 }
 
-/// The identity that follows `old`. After an error, `old` stays in force as it is.
+/// The identity that follows `old`. After an error, `old` stays in force, and the caller adds the revocations.
 pub(super) fn decide(
     old: &EdgeIdentity,
     offer: Offer,

@@ -2,14 +2,22 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::client::ClientOptions;
 use crate::grpc::{EdgeIdentity, connect};
+use crate::network::{PeerAddress, RaftNetwork};
 use crate::quic::certs::{ClusterCa, InitOptions, Revoke, add_client, init, revoke};
-use crate::quic::{ClientRole, Secret};
+use crate::quic::{ClientRole, CredentialFiles, Credentials, RaftTransport, Secret, TransportOptions};
 use crate::server::config::ServeArgs;
 use crate::server::start::dry_run;
 use crate::server::{Server, ServerBuilder};
+use crate::types::Incarnation;
+
+const LONG: Duration = Duration::from_secs(30);
 
 /// The edge names no list.
 const SETTINGS: &str = "
@@ -145,4 +153,93 @@ async fn certificates_from_a_secret_need_no_list() {
 
     site.check(SETTINGS).await.expect("accepted");
     site.client("bob", "").expect("accepted");
+}
+
+/// Each spoils the files of the node in another way.
+const SPOILED: [(&str, Option<&str>); 3] =
+    [("node-1/edge.key", None), ("client-ca.pem", None), ("node-1/edge.pem", Some("node-2/edge.pem"))];
+
+#[tokio::test]
+async fn a_revocation_closes_a_client_although_the_other_files_are_refused() {
+    for (file, replacement) in SPOILED {
+        let site = Site::new();
+        let (server, endpoint) = site.start().await;
+        let channel = connect(&endpoint, Some(&site.client("alice", "").expect("usable"))).await.expect("open");
+        let watch = HealthClient::new(channel).watch(HealthCheckRequest::default()).await;
+        let mut watch = watch.expect("a stream").into_inner();
+
+        let text = replacement.map(|other| fs::read(site.path("certs").join(other)).expect("readable"));
+        fs::write(site.path("node").join(file), text.unwrap_or_default()).expect("written");
+        site.revoke(Revoke::Client("alice".to_owned()));
+        site.install(&["client-ca.crl"]);
+        server.reload().await.expect_err("refused");
+
+        assert!(!site.connects("alice", &endpoint).await, "{file}");
+        assert!(site.connects("bob", &endpoint).await, "{file}");
+        let ended = async { while let Ok(Some(_)) = watch.message().await {} };
+        tokio::time::timeout(LONG, ended).await.expect("closed");
+        server.stop().await.expect("stopped");
+    }
+}
+
+#[tokio::test]
+async fn an_older_list_undoes_no_revocation_and_adds_its_own() {
+    let site = Site::new();
+    let empty = fs::read_to_string(site.path("certs/client-ca.crl")).expect("readable");
+    site.revoke(Revoke::Client("alice".to_owned()));
+    site.install(&["client-ca.crl"]);
+    let (server, endpoint) = site.start().await;
+
+    // A second operator revokes in a copy of the directory that lacks the first revocation.
+    site.write("certs/client-ca.crl", &empty);
+    site.revoke(Revoke::Client("bob".to_owned()));
+    let of_bob = fs::read_to_string(site.path("certs/client-ca.crl")).expect("readable");
+    for (list, admitted) in [(empty.clone(), true), (empty.clone() + &of_bob, false), (empty, false)] {
+        site.write("node/client-ca.crl", &list);
+        server.reload().await.expect("usable");
+        assert!(!site.connects("alice", &endpoint).await);
+        assert_eq!(site.connects("bob", &endpoint).await, admitted);
+        assert!(site.connects("operator", &endpoint).await);
+    }
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
+async fn a_peer_stays_revoked_although_the_files_are_refused_and_then_stale() {
+    let site = Site::new();
+    let (server, _) = site.start().await;
+    let node = server.node().await.expect("a node");
+    let credentials = Credentials::load(&CredentialFiles::in_dir(site.path("certs"), 2)).expect("usable");
+    let options = TransportOptions::new(([127, 0, 0, 1], 0).into(), credentials.clone(), Incarnation([2; 16]));
+    let mut peer = RaftTransport::bind(options, Arc::new(|events| events.clear())).expect("bound");
+    peer.set_peers(&[PeerAddress { node: 1, incarnation: None, address: node.peer_address().to_string() }]);
+    let until = async |what: &str, holds: &dyn Fn() -> bool| {
+        let waiting = async {
+            while !holds() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(LONG, waiting).await.expect(what);
+    };
+    until("connected", &|| node.transport_stats().len() == 2).await;
+
+    let stale = fs::read_to_string(site.path("node/peer-ca.crl")).expect("readable");
+    site.write("node/node-1/peer.key", "");
+    server.reload().await.expect_err("refused");
+    assert_eq!(node.transport_stats().len(), 2, "nothing is revoked yet");
+    site.revoke(Revoke::Node(2));
+    site.install(&["peer-ca.crl"]);
+    server.reload().await.expect_err("refused");
+    assert_eq!(node.transport_stats().len(), 0);
+
+    site.install(&["node-1/peer.key"]);
+    site.write("node/peer-ca.crl", &stale);
+    server.reload().await.expect("usable");
+    let refusals = || peer.refusals().iter().find(|(why, _)| *why == "revoked").map_or(0, |(_, count)| *count);
+    until("both connections are closed", &|| refusals() >= 2).await;
+    // This makes the peer dial at once.
+    peer.reload(credentials).expect("its own");
+    until("both are refused", &|| refusals() >= 4).await;
+    assert_eq!(node.transport_stats().len(), 0);
+    server.stop().await.expect("stopped");
 }

@@ -361,6 +361,29 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
 }
 
 #[tokio::test]
+async fn a_companys_list_counts_beside_unreadable_cas_until_a_reload_is_whole() {
+    let pod = Pod::new();
+    let clients = [(); 2].map(|()| pod.ca.issue(&["billing.test"]));
+    let install = |cas: &str, revoked: &[u64]| {
+        fs::write(pod.path("trust.crt"), cas).expect("written");
+        fs::write(pod.path("trust.crl"), pod.ca.list(revoked)).expect("written");
+    };
+    install(&pod.ca.pem, &[]);
+    let (server, endpoint) = pod.start(&SETTINGS.replace("'ca.crt'", "'trust.crt'\ncompany_crl = 'trust.crl'")).await;
+
+    for (cas, revoked, is_whole) in [("", &[clients[0].serial][..], false), ("", &[], false), (&pod.ca.pem, &[], true)]
+    {
+        install(cas, revoked);
+        assert_eq!(server.reload().await.is_ok(), is_whole);
+        for (client, is_admitted) in clients.iter().zip([is_whole, true]) {
+            let identity = pod.client(client, ExpectedServer::DialledHost);
+            assert_eq!(connect(&endpoint, Some(&identity)).await.is_ok(), is_admitted);
+        }
+    }
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
 async fn the_cas_of_an_unusable_certificate_do_not_replace_those_of_the_old_one() {
     let mut pod = Pod::new();
     let (server, endpoint) = pod.start(SETTINGS).await;

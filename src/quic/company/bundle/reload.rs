@@ -98,10 +98,6 @@ impl CaBundle {
     pub(crate) fn names_any(&self, all: &[CertificateDer<'_>]) -> bool {
         all.iter().any(|certificate| is_listed(certificate, &self.0.parsed_crls))
     }
-
-    pub(crate) fn crls(&self) -> &[CertificateRevocationListDer<'static>] {
-        &self.0.crls
-    }
 }
 
 /// Whether one of `cas` has the subject and key of `ca`. A CA that is issued again keeps both.
