@@ -230,7 +230,7 @@ fn flags_and_variables_of_conveyors_node_are_accepted() {
             "[node] id = 1    # a flag",
             "[node] data_dir = \"/tmp/flag\"    # a flag",
             "[peers] listen = \"127.0.0.1:9\"    # a flag",
-            "[edge] listen = \"0.0.0.0:7000\"    # GRPC_PORT",
+            "[edge] listen = \"127.0.0.1:7000\"    # GRPC_PORT",
         ] {
             assert!(text.lines().any(|shown| shown == line), "{line} in {text}");
         }

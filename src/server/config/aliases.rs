@@ -2,6 +2,8 @@
 
 use toml::Value;
 
+use super::file::UNIX;
+
 /// Many programs read a variable of this name, so it may be set for another one.
 pub(super) const DATA_DIR: &str = "DATA_DIR";
 pub(super) const GRPC_PORT: &str = "GRPC_PORT";
@@ -9,11 +11,11 @@ pub(super) const GRPC_PORT: &str = "GRPC_PORT";
 /// Section, key and value.
 pub(super) type Setting = (&'static str, &'static str, Value);
 
-/// The setting that a variable stands for, if it is an alias.
+/// The setting that a variable stands for, if it is an alias. `listen` is `[edge] listen` of the settings file.
 ///
 /// # Errors
 /// If the value is invalid.
-pub(super) fn setting(name: &str, value: &str) -> Result<Option<Setting>, String> {
+pub(super) fn setting(name: &str, value: &str, listen: Option<&str>) -> Result<Option<Setting>, String> {
     let text = || Value::String(value.to_owned());
     Ok(Some(match name {
         "RAFT_NODE_ID" => ("node", "id", node_id(value)),
@@ -22,7 +24,12 @@ pub(super) fn setting(name: &str, value: &str) -> Result<Option<Setting>, String
         // Kubernetes sets this variable to `tcp://ADDRESS:PORT` if there is a service named grpc.
         GRPC_PORT if value.starts_with("tcp://") => return Ok(None),
         GRPC_PORT => match value.parse::<u16>() {
-            Ok(port) => ("edge", "listen", format!("0.0.0.0:{port}").into()),
+            // A unix socket has no port to change.
+            Ok(_) if listen.is_some_and(|listen| listen.starts_with(UNIX)) => return Ok(None),
+            Ok(port) => {
+                let host = listen.map_or("0.0.0.0", |listen| listen.rsplit_once(':').map_or(listen, |(host, _)| host));
+                ("edge", "listen", format!("{host}:{port}").into())
+            }
             Err(_) => return Err(format!("{value:?} is not a port")),
         },
         // Earlier releases refuse the key and its own variable. They ignore this one, so a rollback need not remove it.

@@ -118,9 +118,10 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
 fn listen_on_ipv6(settings: &mut Settings, clients: &str) -> Result<(), String> {
     let from = "the pod has only IPv6";
     let edge = format!("[::]:{clients}");
-    // The variable `GRPC_PORT` means all addresses.
+    // The variable `GRPC_PORT` means all addresses, unless the file names a host.
     let origin = settings.origins.get(&("edge".into(), "listen".into()));
-    if origin.is_some_and(|origin| origin == GRPC_PORT) {
+    let is_on_all = settings.get("edge", "listen").and_then(Value::as_str) == Some(&format!("0.0.0.0:{clients}"));
+    if is_on_all && origin.is_some_and(|origin| origin == GRPC_PORT) {
         settings.set("edge", "listen", edge.as_str(), GRPC_PORT)?;
     }
     settings.set_default("edge", "listen", edge, from)?;

@@ -59,7 +59,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
 
-    /// [edge] listen; GRPC_PORT sets the port, and listens on all addresses
+    /// [edge] listen; GRPC_PORT sets only its port
     #[arg(long, value_name = "HOST:PORT")]
     listen_addr: Option<String>,
 

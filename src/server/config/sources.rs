@@ -35,6 +35,7 @@ pub(super) fn load(
     let mut settings = Settings::new(table.clone(), &source);
     let mut pod = BTreeMap::new();
     let mut secret = None;
+    let listen = table.get("edge").and_then(|edge| edge.get("listen")?.as_str());
 
     // Aliases first, so that a key's own variable wins.
     let (env, others): (Vec<_>, Vec<_>) = env.into_iter().partition(|(name, _)| is_own(name));
@@ -51,7 +52,7 @@ pub(super) fn load(
             secret = Some(value.parse::<Secret>().context(name)?);
             settings.origins.insert(secret_key(), name.to_owned());
         }
-        let alias = aliases::setting(name, value);
+        let alias = aliases::setting(name, value, listen);
         let wrong = |why| Failure::new(format!("environment: {name}: {why}"));
         if let Some((section, key, value)) = alias.map_err(wrong)? {
             settings.set(section, key, value, name).map_err(wrong)?;
@@ -123,8 +124,8 @@ fn overrides(file: &Path, table: &Table, config: &Config, origins: &Origins) -> 
         && listen != config.edge.listen
     {
         found.push(format!(
-            "the variable GRPC_PORT overrides [edge] listen = {listen:?} of {file}, so the node listens for clients on \
-             all addresses, at {}: unset it if it is meant for another program",
+            "the variable GRPC_PORT overrides [edge] listen = {listen:?} of {file}, so the node listens for clients at \
+             {}: unset it if it is meant for another program",
             config.edge.listen
         ));
     }

@@ -265,14 +265,27 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
 }
 
 #[test]
+fn grpc_port_changes_only_the_port_of_a_listener_in_the_file() {
+    for (listen, expected) in [
+        ("127.0.0.1:1", "127.0.0.1:7000"),
+        ("[::1]:1", "[::1]:7000"),
+        ("localhost:1", "localhost:7000"),
+        ("unix:/run/edge.sock", "unix:/run/edge.sock"),
+    ] {
+        let file = format!("{FILE}\n[edge]\nlisten = {listen:?}\n");
+        assert_eq!(from(&file, &[("GRPC_PORT", "7000")], vec![]).expect("config").edge.listen, expected);
+    }
+}
+
+#[test]
 fn a_common_variable_is_warned_of_only_if_it_changes_a_key_of_the_file() {
-    let with_edge = format!("{FILE}\n[edge]\nlisten = \"127.0.0.1:7000\"\n");
+    let with_edge = format!("{FILE}\n[edge]\nlisten = \"127.0.0.1:6000\"\n");
     let warnings = |file: &str, env: &[(&str, &str)], flags| from(file, env, flags).expect("config").overrides;
     let both = [("DATA_DIR", "/other"), ("GRPC_PORT", "7000")];
 
     let [dir, port] = &warnings(&with_edge, &both, vec![])[..] else { panic!("two warnings") };
     assert!(dir.contains("DATA_DIR overrides [node] data_dir = \"data\"") && dir.contains("uses /other"), "{dir}");
-    assert!(port.contains("\"127.0.0.1:7000\"") && port.contains("all addresses, at 0.0.0.0:7000"), "{port}");
+    assert!(port.contains("\"127.0.0.1:6000\"") && port.contains("at 127.0.0.1:7000"), "{port}");
 
     let flags = vec![("node", "data_dir", "/flag".into()), ("edge", "listen", "[::1]:1".into())];
     let equal = [("DATA_DIR", "./data/"), ("GRPC_PORT", "7000")];
@@ -280,7 +293,7 @@ fn a_common_variable_is_warned_of_only_if_it_changes_a_key_of_the_file() {
         warnings(&with_edge, &[], vec![]),
         warnings(&with_edge, &both, flags),
         warnings(&with_edge, &[("CONVEYOR_RAFT__NODE__DATA_DIR", "/own"), both[0]], vec![]),
-        warnings(&with_edge.replace("127.0.0.1", "0.0.0.0"), &equal, vec![]),
+        warnings(&with_edge.replace("6000", "7000"), &equal, vec![]),
         warnings(&FILE.replace("data_dir = \"data\"", ""), &both, vec![]),
     ] {
         assert_eq!(none, [""; 0]);
