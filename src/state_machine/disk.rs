@@ -279,7 +279,8 @@ impl<D: DiskStateMachine> OnDisk<D> {
     }
 
     /// A store in which a backup is checked. `open` creates it in the empty directory that it is given, which lies
-    /// within `parent`. That directory is removed when the result is dropped, or after a crash by the next call.
+    /// within `parent` and has mode 0700. That directory is removed when the result is dropped, or after a crash by the
+    /// next call.
     ///
     /// # Errors
     /// Those of the file system and of `open`.

@@ -1,7 +1,8 @@
 //! Directories for stores that are needed only while a backup, or the store itself, is checked.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 const PREFIX: &str = "scratch-store-";
@@ -32,7 +33,8 @@ impl ScratchDir {
 
         let mut paths = (1u64..).map(|number| parent.join(format!("{PREFIX}{number}")));
         let path = paths.find(|path| !path.exists()).expect("a number is free");
-        fs::create_dir(&path)?;
+        // The store holds the whole state, and the parent may be a shared temporary directory.
+        DirBuilder::new().mode(0o700).create(&path)?;
         let lock = File::open(&path)?;
         lock.lock()?;
         Ok(Self { path, _lock: lock })
@@ -48,7 +50,18 @@ impl Drop for ScratchDir {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn only_the_owner_can_enter_the_directory_and_its_parent_keeps_its_mode() {
+        let parent = tempfile::tempdir().expect("a directory");
+        fs::set_permissions(&parent, PermissionsExt::from_mode(0o755)).expect("set");
+        let scratch = ScratchDir::new(parent.path()).expect("made");
+        let mode = |path: &Path| fs::metadata(path).expect("it exists").permissions().mode() & 0o777;
+        assert_eq!([mode(&scratch.path), mode(parent.path())], [0o700, 0o755]);
+    }
 
     #[test]
     fn only_directories_in_use_and_other_files_stay() {
