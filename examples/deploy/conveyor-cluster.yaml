@@ -4,8 +4,8 @@
 #
 #   docker build -f examples/deploy/Dockerfile --build-arg RUN_AS=0:0 -t conveyor-raft:0.1.13-root .
 #
-# Port 50051 is plain text, as the operator's probes and the sidecars require: restrict it by a network policy, which
-# must allow UDP on port 50052 between the pods.
+# Port 50051 is plain text, as the operator's probes and the sidecars require: whoever reaches it can write. The
+# network policy below restricts it, provided that the cluster's network plugin enforces policies.
 #
 # The definitions in the operator's deploy/crds have the kind EtlRouterCluster only. Install those that
 # `conveyor-etl-operator --crd` prints instead, and allow `conveyorclusters` in the operator's role. Kubernetes 1.34
@@ -31,3 +31,42 @@ spec:
     # The output of `conveyor-raft certs secret`. The operator passes literal values only: restrict who may read this
     # resource, its stateful set and its pods.
     CONVEYOR_RAFT_SECRET: ""
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: shop
+spec:
+  # The operator gives its pods these labels. The instance is the name of the ConveyorCluster, here and below.
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: etl-router, app.kubernetes.io/instance: shop}
+  policyTypes: [Ingress]
+  # Probes of the kubelet come from the pod's own machine, which policies do not restrict.
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: etl-router, app.kubernetes.io/instance: shop}
+      ports:
+        - port: 50052
+          protocol: UDP
+        - port: 50051
+          protocol: TCP
+    - from:
+        # Give this label to every pod with a sidecar or a service that calls the router, as stage.yaml does.
+        - podSelector:
+            matchLabels: {conveyor-raft/client: "true"}
+        # Conveyor's operator. Change the namespace if you have installed it in another.
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: conveyor-etl-system}
+          podSelector:
+            matchLabels: {app.kubernetes.io/name: conveyor-etl-operator}
+      ports:
+        - port: 50051
+          protocol: TCP
+    # Metrics, for Prometheus. Change the name if its namespace has another.
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+      ports:
+        - port: 9090
+          protocol: TCP

@@ -24,6 +24,8 @@ spec:
     metadata:
       labels:
         app: mask
+        # The network policy of conveyor-cluster.yaml lets only such pods call the router.
+        conveyor-raft/client: "true"
     spec:
       # This includes the hook, so it must be longer than the hook's --wait and --timeout together.
       terminationGracePeriodSeconds: 180

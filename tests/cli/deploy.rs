@@ -317,6 +317,25 @@ fn the_variables_for_conveyors_operator_are_settings() {
 }
 
 #[test]
+fn the_policy_for_conveyors_operator_admits_only_chosen_pods_to_the_plain_port() {
+    let [cluster, policy] = &yaml("conveyor-cluster.yaml")[..] else { panic!("two resources") };
+    let members = &policy["spec"]["podSelector"];
+    assert_eq!(members["matchLabels"]["app.kubernetes.io/instance"], cluster["metadata"]["name"]);
+    let sources = |port: Value| -> Vec<&Value> {
+        let rules = policy["spec"]["ingress"].as_array().expect("rules").iter();
+        let rules = rules.filter(|rule| rule["ports"].as_array().expect("ports").contains(&port));
+        rules.flat_map(|rule| rule["from"].as_array().expect("a rule without sources admits all")).collect()
+    };
+    assert_eq!(sources(json!({ "port": 50052, "protocol": "UDP" })), [&json!({ "podSelector": members })]);
+
+    let clients = sources(json!({ "port": 50051, "protocol": "TCP" }));
+    let labels = clients.iter().map(|source| source["podSelector"]["matchLabels"].as_object().expect("labels"));
+    let stage = yaml("stage.yaml")[0]["spec"]["template"]["metadata"]["labels"].take();
+    let selecting_stage = labels.filter(|labels| labels.iter().all(|(name, value)| stage[name] == *value));
+    assert_eq!(selecting_stage.count(), 1);
+}
+
+#[test]
 fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
     let mut compose: serde_yaml_ng::Value = serde_yaml_ng::from_str(&file("compose.yaml")).expect("YAML");
     compose.apply_merge().expect("valid merge keys");
