@@ -15,7 +15,6 @@ impl SerdeStateMachine for Map {
 
 fn main() -> std::process::ExitCode {
     ServerBuilder::new(InMemory::<Map>::default)
-        .deny_unknown_fields()
         .typed_queries(|map, key: String| Ok(map.0.get(&key).cloned()))
         .all_commands(env!("CARGO_PKG_VERSION"))
         .run()

@@ -77,7 +77,6 @@ impl SerdeStateMachine for Store {
 fn main() -> ExitCode {
     ServerBuilder::new(InMemory::<Store>::default)
         .typed_queries(|store, key: String| Ok(store.0.get(&key).cloned()))
-        .deny_unknown_fields()
         .serve_watches()
         .run()
 }

@@ -44,8 +44,7 @@ async fn lead(node: Node, stop: StopSignal) -> Result<(), TaskError> {
 }
 
 pub(crate) fn server() -> ServerBuilder<Jobs> {
-    let server = ServerBuilder::new(Jobs::default).deny_unknown_fields();
-    let server = server.authorize(queue::authorize);
+    let server = ServerBuilder::new(Jobs::default).authorize(queue::authorize);
     server.task(serve_http).task(lead)
 }
 

@@ -12,15 +12,15 @@ use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, machine, marked};
+use super::machine_attempts::{EncodedCommand, Encoding, machine};
 use super::reads::{ReadAttempt, read_options};
 use super::sessions::position::{Command, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{MachineAnswer, timeout_ms, write_query};
 use super::streams::machine::{MachineResult, NewCall, Route};
-use crate::grpc::founding;
+use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
-use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
+use crate::proto::{Invalid, MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
 use crate::state_machine::{StateMachine, read_response, to_bytes};
 use crate::types::LogIndex;
 
@@ -83,7 +83,7 @@ impl Client {
         query: impl Into<Vec<u8>>,
         consistency: ReadConsistency,
     ) -> Result<MachineReadResponse, ClientError> {
-        self.query_any_node(query.into(), consistency, false).await
+        self.query_any_node(query.into(), consistency, Encoding::default()).await
     }
 
     /// As [`query`](Self::query), with a query that was converted from JSON.
@@ -93,19 +93,19 @@ impl Client {
         query: Vec<u8>,
         consistency: ReadConsistency,
     ) -> Result<MachineReadResponse, ClientError> {
-        self.query_any_node(query, consistency, true).await
+        self.query_any_node(query, consistency, Encoding::JSON).await
     }
 
     async fn query_any_node(
         &self,
         query: Vec<u8>,
         consistency: ReadConsistency,
-        is_from_json: bool,
+        encoding: Encoding,
     ) -> Result<MachineReadResponse, ClientError> {
         let query = Arc::new(query);
         let options = read_options(consistency);
         let answered = self.read_at_any_node(self.until(), options.at_least_index, |attempt| {
-            let replied = self.send_query(&attempt, &query, options, is_from_json);
+            let replied = self.send_query(&attempt, &query, options, encoding);
             async move {
                 match replied.await {
                     Err(status) if is_about_the_query(&status) => Ok(Err(status)),
@@ -127,10 +127,10 @@ impl Client {
         attempt: &ReadAttempt<'_>,
         query: &Arc<Vec<u8>>,
         options: ReadOptions,
-        is_from_json: bool,
+        encoding: Encoding,
     ) -> impl Future<Output = MachineResult> + use<> {
         let ReadAttempt { link, founding, until, .. } = *attempt;
-        let route = (attempt.is_first && !is_from_json).then(|| {
+        let route = (attempt.is_first && !encoding.is_from_json).then(|| {
             let call = NewCall {
                 channel: &link.channel,
                 in_use: &self.inner.in_use,
@@ -147,6 +147,8 @@ impl Client {
         async move {
             let _in_progress = match route {
                 Some(Route::Stream(sent)) => match sent.outcome().await {
+                    // Clients of several programs may share a stream, so only the unary call names the version.
+                    StreamOutcome::Answered(Err(status)) if encoding.may_be_newer() && is_invalid(&status) => None,
                     StreamOutcome::Answered(replied) => return replied,
                     // A proxy may have cut only the stream. The unary call shows whether the node is lost.
                     StreamOutcome::Lost(_) if link.is_connected() && Instant::now() < until => None,
@@ -159,15 +161,15 @@ impl Client {
 
             let message = MachineReadRequest { query: query.to_vec(), read: Some(options) };
             // Boxed, since the queries on a stream would otherwise each keep room for it.
-            Box::pin(unary_query(link.channel(), marked(request_with_founding(message, founding, until), is_from_json)))
-                .await
+            Box::pin(unary_query(link.channel(), encoding.mark(request_with_founding(message, founding, until)))).await
         }
     }
 
     /// As [`query`](Self::query), for a server with `ServerBuilder::typed_queries`. Serde encodes the query and decodes
     /// the answer, which is returned with the index of the state that it reflects.
     ///
-    /// [`TypedClient::query`](crate::client::TypedClient::query) does the same, with the types named once.
+    /// [`TypedClient::query`](crate::client::TypedClient::query) does the same, with the types named once. It also names
+    /// its program's version, without which a node of an older program refuses a query with a new field.
     ///
     /// ```no_run
     /// # use conveyor_raft::{ReadConsistency, client::{Client, ClientError}};
@@ -184,12 +186,21 @@ impl Client {
         query: &(impl Serialize + ?Sized),
         consistency: ReadConsistency,
     ) -> Result<(LogIndex, A), ClientError> {
+        self.typed_query_as(query, consistency, Encoding::default()).await
+    }
+
+    pub(super) async fn typed_query_as<A: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+        consistency: ReadConsistency,
+        encoding: Encoding,
+    ) -> Result<(LogIndex, A), ClientError> {
         let invalid = |field: &str, error: std::io::Error| ClientError::Invalid {
             field: field.to_owned(),
             why: error.to_string(),
         };
         let query = to_bytes(&query).map_err(|error| invalid("query", error))?;
-        let read = self.query(query, consistency).await?;
+        let read = self.query_any_node(query, consistency, encoding).await?;
         let answer = read_response(&read.answer).map_err(|error| invalid("answer", error))?;
         Ok((read.at.unwrap_or_default().index, answer))
     }
@@ -214,6 +225,11 @@ fn lost_query(why: String, until: Instant) -> Status {
         true => Status::deadline_exceeded(why),
         false => Status::unavailable(why),
     }
+}
+
+/// Whether the node has refused the query before the host's function saw it.
+fn is_invalid(status: &Status) -> bool {
+    detail::<Invalid>(status).is_some()
 }
 
 /// The node's own refusals have a detail, and errors of the connection have a source.

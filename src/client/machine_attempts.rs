@@ -49,10 +49,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct EncodedCommand {
     pub(super) bytes: Vec<u8>,
     pub(super) version: u16,
-    /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes.
-    program_version: u16,
-    /// The command was converted from JSON. A shared stream has no room for this mark.
-    pub(super) is_from_json: bool,
+    pub(super) encoding: Encoding,
 }
 
 impl EncodedCommand {
@@ -62,20 +59,20 @@ impl EncodedCommand {
         S::encode(command, &mut bytes).map_err(invalid)?;
         // A program that has dropped a version no longer tells which commands that one would misread.
         let version = S::command_version(command).max(*S::VERSIONS.start());
-        Ok(Self { bytes, version, program_version: *S::VERSIONS.end(), is_from_json: false })
+        Ok(Self { bytes, version, encoding: Encoding::of::<S>() })
     }
 
     pub(super) fn untyped(bytes: Vec<u8>, version: u16) -> Self {
-        Self { bytes, version, program_version: 0, is_from_json: false }
+        Self { bytes, version, encoding: Encoding::default() }
     }
 
     pub(super) fn from_json(bytes: Vec<u8>) -> Self {
-        Self { is_from_json: true, ..Self::untyped(bytes, 1) }
+        Self { bytes, version: 1, encoding: Encoding::JSON }
     }
 
     /// Whether it may have fields of a later version than it needs. They have their defaults, so a node may drop them.
     fn may_have_newer_fields(&self) -> bool {
-        self.program_version > self.version
+        self.encoding.program_version > self.version
     }
 
     /// Whether the node need not check the version.
@@ -113,12 +110,38 @@ fn warn_of_undecodable(index: LogIndex, error: Option<String>) {
     );
 }
 
-/// Asks the node to hold what was converted from JSON to the rules of JSON. Nodes before 0.1.8 ignore that.
-pub(super) fn marked<T>(mut request: Request<T>, is_from_json: bool) -> Request<T> {
-    if is_from_json {
-        request.metadata_mut().insert(FROM_JSON, 1_u16.into());
+/// What the metadata of a call says about how its commands or its query were encoded.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Encoding {
+    /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes. A node of an
+    /// older program then ignores the fields that it does not know.
+    pub(super) program_version: u16,
+    /// It was converted from JSON, and the node holds it to the rules of JSON. Nodes before 0.1.8 ignore that. A shared
+    /// stream has no room for this mark.
+    pub(super) is_from_json: bool,
+}
+
+impl Encoding {
+    pub(super) const JSON: Self = Self { program_version: 0, is_from_json: true };
+
+    pub(super) fn of<S: StateMachine>() -> Self {
+        Self { program_version: *S::VERSIONS.end(), is_from_json: false }
     }
-    request
+
+    /// Whether a node can have an older program.
+    pub(super) fn may_be_newer(self) -> bool {
+        self.program_version > 1
+    }
+
+    pub(super) fn mark<T>(self, mut request: Request<T>) -> Request<T> {
+        if self.may_be_newer() {
+            request.metadata_mut().insert(PROGRAM_VERSION, self.program_version.into());
+        }
+        if self.is_from_json {
+            request.metadata_mut().insert(FROM_JSON, 1_u16.into());
+        }
+        request
+    }
 }
 
 pub(super) fn machine(channel: Channel) -> MachineClient<Channel> {
@@ -141,7 +164,7 @@ impl Command for EncodedCommand {
             command: self,
             position,
             until,
-            may_stream: AtomicBool::new(!self.is_from_json),
+            may_stream: AtomicBool::new(!self.encoding.is_from_json),
             open: OpenAttempts::default(),
             older: OlderNodes::default(),
         };
@@ -299,8 +322,7 @@ impl CommandAttempts<'_> {
         let to = Arc::clone(&connection);
         let older = Arc::clone(&self.older);
         let version = self.command.version;
-        let program_version = self.command.may_have_newer_fields().then_some(self.command.program_version);
-        let is_from_json = self.command.is_from_json;
+        let encoding = self.command.encoding;
         let until = self.until;
 
         let message = MachineSubmitRequest {
@@ -312,11 +334,7 @@ impl CommandAttempts<'_> {
 
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
-            let mut request = request_with_founding(message, founding, until);
-            if let Some(version) = program_version {
-                request.metadata_mut().insert(PROGRAM_VERSION, version.into());
-            }
-            let request = marked(request, is_from_json);
+            let request = encoding.mark(request_with_founding(message, founding, until));
 
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),

@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::ClientError;
+use super::machine_attempts::Encoding;
 use super::sessions::numbered::NumberedCommand;
 use super::sessions::session::Session;
 use super::watches::watcher::MachineWatcher;
@@ -123,7 +124,7 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
         Q: Serialize,
         A: DeserializeOwned,
     {
-        self.client.typed_query(query, consistency).await
+        self.client.typed_query_as(query, consistency, Encoding::of::<S>()).await
     }
 
     /// Watches the records of the state machine, as [`Client::watch_machine`] describes. The server has to call

@@ -5,13 +5,14 @@ use serde::de::DeserializeOwned;
 use tonic::Status;
 
 use super::status::invalid;
-use crate::state_machine::{read_request, to_bytes};
+use crate::state_machine::{read_query, to_bytes};
 
 /// Turns a function of typed queries into the `answer` of
 /// [`EdgeBuilder::serve_machine`](super::EdgeBuilder::serve_machine). Clients ask with
 /// [`Client::typed_query`](crate::client::Client::typed_query).
 ///
-/// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid.
+/// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid, and so
+/// is one with an [unknown field](super::EdgeBuilder::allow_unknown_fields).
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ pub fn typed_queries<V, Q: DeserializeOwned, A: Serialize>(
     answer: impl Fn(&V, Q) -> Result<A, Status>,
 ) -> impl Fn(&V, &[u8]) -> Result<Vec<u8>, Status> {
     move |view, query| {
-        let query = read_request(query).map_err(|error| invalid("query", error.to_string()))?;
+        let query = read_query(query).map_err(|error| invalid("query", error.to_string()))?;
         to_bytes(&answer(view, query)?)
             .map_err(|error| Status::internal(format!("the answer cannot be encoded: {error}")))
     }

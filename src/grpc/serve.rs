@@ -31,7 +31,7 @@ use crate::proto::machine_streams_server;
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::quic::company::StatedName;
-use crate::state_machine::{SerdeStateMachine, StateMachine, deny_unknown_fields};
+use crate::state_machine::{SerdeStateMachine, StateMachine};
 use crate::types::ReplicaId;
 
 use super::identity::Role;
@@ -54,7 +54,7 @@ use super::server::tonic_errors;
 use super::server::trust::Trust;
 use super::services::backup::{BackupServiceImpl, MakeReplica};
 use super::services::cluster::ClusterService;
-use super::services::handlers::{FieldCheck, Handlers};
+use super::services::handlers::Handlers;
 use super::services::health::{self, Probe};
 use super::services::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::services::machine_streams::MachineStreams;
@@ -264,7 +264,7 @@ pub struct EdgeBuilder {
     operator_socket: Option<UnixSocket>,
     serves_watches: bool,
     pub(crate) hosted: Hosted,
-    field_check: Option<FieldCheck>,
+    allows_unknown_fields: bool,
     /// The services that the state machine adds to those of every edge, for health checks.
     pub(crate) further_services: Vec<String>,
     #[cfg(feature = "conveyor")]
@@ -302,7 +302,7 @@ impl EdgeBuilder {
             operator_socket: None,
             serves_watches: false,
             hosted: Hosted::default(),
-            field_check: None,
+            allows_unknown_fields: false,
             further_services: Vec::new(),
             #[cfg(feature = "conveyor")]
             plaintext_backups: None,
@@ -415,10 +415,19 @@ impl EdgeBuilder {
         self
     }
 
-    /// Has [`serve_machine`](Self::serve_machine) refuse a client's command as invalid if it has a field that the
-    /// commands of `T` do not know. `T` must be the node's state. Entries of the log are still read leniently.
+    /// Has [`serve_machine`](Self::serve_machine) drop the fields of a serde command or a
+    /// [typed query](super::typed_queries) that its type does not know. By default it refuses such a request as
+    /// invalid, since **a misspelt optional field is dropped too**. Use this only for clients that cannot leave out
+    /// their extra fields.
+    pub fn allow_unknown_fields(mut self) -> Self {
+        self.allows_unknown_fields = true;
+        self
+    }
+
+    /// Undoes [`allow_unknown_fields`](Self::allow_unknown_fields), and so restores the default. `T` is the node's
+    /// state.
     pub fn deny_unknown_fields<T: SerdeStateMachine>(mut self) -> Self {
-        self.field_check = Some(deny_unknown_fields::<T::Command>);
+        self.allows_unknown_fields = false;
         self
     }
 
@@ -453,7 +462,7 @@ impl EdgeBuilder {
         empty: Arc<MakeReplica>,
         mut handlers: Handlers,
     ) -> Result<Edge, EdgeError> {
-        handlers.field_check = self.field_check;
+        handlers.allows_unknown_fields = self.allows_unknown_fields;
         if !self.serves_watches {
             handlers.open_watch = Watches::not_served;
         }

@@ -66,16 +66,12 @@ impl<D: DiskStateMachine> ServerBuilder<OnDisk<D>> {
 }
 
 impl<T: SerdeStateMachine> ServerBuilder<InMemory<T>> {
-    /// Refuses a client's command as invalid if it has a field that the command's type does not know, and names the
-    /// field. Without this, a misspelt optional field is dropped, and the command is applied without it.
-    ///
-    /// Unlike serde's attribute of the same name, it leaves entries of the log lenient, so an older program still reads
-    /// what a newer one has written. Commands that your own services and tasks propose are not checked.
+    /// Undoes [`allow_unknown_fields`](Self::allow_unknown_fields), and so restores the default.
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
-    /// # fn example<Store: SerdeStateMachine + Default>() {
-    /// ServerBuilder::new(InMemory::<Store>::default).deny_unknown_fields().run();
+    /// # fn example<Store: SerdeStateMachine>(builder: ServerBuilder<InMemory<Store>>) {
+    /// let builder = builder.deny_unknown_fields();
     /// # }
     /// ```
     pub fn deny_unknown_fields(self) -> Self {
@@ -104,6 +100,20 @@ impl<S: StateMachine> ServerBuilder<S> {
         self.host.handlers.answer_with::<S>(answer);
         self.host.has_typed_queries = false;
         self
+    }
+
+    /// Drops the fields of a client's serde command or [typed query](Self::typed_queries) that its type does not know.
+    /// By default such a request is refused as invalid, since **a misspelt optional field is dropped too**, which can
+    /// turn a compare-and-set into a plain write. Use this only for clients that cannot leave out their extra fields.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
+    /// # fn example<Store: SerdeStateMachine + Default>() {
+    /// ServerBuilder::new(InMemory::<Store>::default).allow_unknown_fields().run();
+    /// # }
+    /// ```
+    pub fn allow_unknown_fields(self) -> Self {
+        self.services(|edge, _| edge.allow_unknown_fields())
     }
 
     /// Lets clients [watch](crate::client::Client::watch_machine) the records of the state machine, which has to

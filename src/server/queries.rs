@@ -11,7 +11,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// Answers the queries of [`Client::typed_query`](crate::client::Client::typed_query), in place of
     /// [`queries`](Self::queries). Serde encodes them and their answers. `answer` may block.
     ///
-    /// A server has one type of query, so use an enum for several kinds. Any other query is refused as invalid.
+    /// A server has one type of query, so use an enum for several kinds. Any other query is refused as invalid,
+    /// and so is one with an [unknown field](Self::allow_unknown_fields).
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};

@@ -3,13 +3,11 @@
 mod copies;
 mod fields;
 mod fingerprint;
-#[cfg(feature = "grpc")]
 mod places;
 mod requests;
 mod snapshot_reader;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "grpc")]
 mod unknown_fields;
 
 use std::io::{self, BufWriter, Read, Write};
@@ -29,13 +27,12 @@ use copies::Copies;
 pub(crate) use copies::take_clone_time;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
-pub(crate) use requests::read_request;
 #[cfg(feature = "grpc")]
-pub(crate) use requests::with_json_rules;
+pub(crate) use requests::read_query;
+use requests::read_request;
+pub(crate) use requests::{Rules, UnknownFields, with_rules};
 pub(crate) use snapshot_reader::with_second_pass;
 use snapshot_reader::{Pass, SECOND_PASS, read_state};
-#[cfg(feature = "grpc")]
-pub(crate) use unknown_fields::deny_unknown_fields;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;
@@ -177,7 +174,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
-        read_request(payload).map_err(invalid)
+        unknown_fields::read_command(payload).map_err(invalid)
     }
 
     fn encode_response(response: &T::Response) -> Option<Vec<u8>> {

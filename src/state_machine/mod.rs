@@ -12,10 +12,11 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
+#[cfg(feature = "grpc")]
+pub(crate) use in_memory::read_query;
 pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass};
 pub use in_memory::{InMemory, SerdeStateMachine};
-#[cfg(feature = "grpc")]
-pub(crate) use in_memory::{deny_unknown_fields, read_request, with_json_rules};
+pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
 pub use record_values::{decode_value, encode_value};

@@ -25,4 +25,6 @@ mod tasks;
 mod test_server;
 #[cfg(feature = "testing")]
 mod typed_client;
+#[cfg(feature = "testing")]
+mod unknown_fields;
 mod volumes;

@@ -124,7 +124,7 @@ enum Answer {
     Nested(Value),
 }
 
-fn lenient() -> ServerBuilder<InMemory<Store>> {
+fn service() -> ServerBuilder<InMemory<Store>> {
     let builder = ServerBuilder::new(InMemory::<Store>::default);
     let builder = builder.authorize(|_, change| match change {
         Change::Forbidden => Err("not for clients".to_owned()),
@@ -190,7 +190,7 @@ fn propose(site: &Site, args: &[&str]) -> (Option<i32>, Vec<Value>) {
 #[test]
 fn values_that_json_lacks_survive_in_both_directions() {
     let _guard = common::waiting_guard();
-    let Some((site, _nodes)) = start(1, lenient) else {
+    let Some((site, _nodes)) = start(1, service) else {
         return;
     };
     let shown = query(&site, "unusual");
@@ -254,7 +254,7 @@ fn values_that_json_lacks_survive_in_both_directions() {
 #[test]
 fn refused_commands_cost_no_others_and_set_the_exit_code() {
     let _guard = common::waiting_guard();
-    let Some((site, mut nodes)) = start(1, lenient) else {
+    let Some((site, mut nodes)) = start(1, || service().allow_unknown_fields()) else {
         return;
     };
     let commands = [r#"{"Append":1}"#, r#""Unheard""#, r#"{"Append":2}"#, r#""Forbidden""#, r#"{"Append":3}"#];
@@ -269,7 +269,7 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
     let read = call(&site, &["query", "\"all\"", "--at-least", &index, "--json"]);
     assert_eq!(json_lines(&stdout(&read))[0]["answer"], json!([1, 2, 3]));
 
-    // A host that has not asked for the check drops an unknown field.
+    // This host allows unknown fields, and so drops them.
     let (code, _) = propose(&site, &[r#"{"Set":{"to":9,"onlyIf":0}}"#]);
     assert_eq!((code, query(&site, "all")), (Some(0), json!([9])));
     let without_flag = call(&site, &["propose", r#"{"Append":1}"#]);
@@ -292,7 +292,7 @@ async fn what_is_applied_or_asked_is_what_was_typed() {
     }
     let _guard = common::waiting_guard();
     let host = || {
-        lenient().typed_queries(|store, question| match question {
+        service().typed_queries(|store, question| match question {
             Question::Count => Ok(store.numbers.len().to_string()),
             Question::Double { amount } => Ok(amount.wrapping_mul(2).to_string()),
         })
@@ -365,9 +365,9 @@ fn tuples_are_commands_however_the_file_is_laid_out() {
 }
 
 #[tokio::test]
-async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
+async fn unknown_fields_are_refused_by_default_whatever_their_value() {
     let _guard = common::waiting_guard();
-    let Some((site, _nodes)) = start(1, || lenient().deny_unknown_fields()) else {
+    let Some((site, _nodes)) = start(1, service) else {
         return;
     };
     let put = json!({ "type": "Put", "name": "a", "ttl": null });
@@ -417,10 +417,10 @@ async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
     let _guard = common::waiting_guard();
     let site = Site::new(3);
     let old = |node| {
-        let builder = ServerBuilder::new(InMemory::<v1::Queue>::default).deny_unknown_fields();
+        let builder = ServerBuilder::new(InMemory::<v1::Queue>::default);
         builder.settings_file(site.config(node)).start()
     };
-    let new = ServerBuilder::new(InMemory::<v2::Queue>::default).deny_unknown_fields();
+    let new = ServerBuilder::new(InMemory::<v2::Queue>::default);
     let new = new.node_options(|node| node.hold_upgrades(true));
     let started = tokio::try_join!(old(1), old(2), new.settings_file(site.config(3)).start());
     let (first, second, third) = started.expect("started");
@@ -458,7 +458,7 @@ async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
 #[tokio::test]
 async fn commands_from_a_file_arrive_once_and_in_order_through_a_killed_leader() {
     let _guard = common::waiting_guard();
-    let Some((site, mut nodes)) = start(3, || lenient().deny_unknown_fields()) else {
+    let Some((site, mut nodes)) = start(3, service) else {
         return;
     };
     let numbers: Vec<u64> = (1..=by_tier(3_000, 100_000)).collect();

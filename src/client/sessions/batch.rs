@@ -13,7 +13,7 @@ use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
 use crate::client::failures::CommandReply;
 use crate::client::hedge::OpenAttempts;
-use crate::client::machine_attempts::{EncodedCommand, marked};
+use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{Attempt, Attempted, answer_by, error_after_attempts, pause, retry};
 use crate::client::streams::call_stream::OutcomeReader;
 use crate::client::streams::items::{MAX_ANSWER, MachineOutcomes, timeout_ms};
@@ -252,8 +252,8 @@ impl Batched for EncodedCommand {
         request: Request<Sending<Self>>,
     ) -> Result<Vec<CommandReply<MachineProposeResponse>>, Status> {
         let mut replies: Vec<_> = request.get_ref().commands.iter().map(|_| None).collect();
-        let is_from_json = request.get_ref().commands.first().is_some_and(|command| command.is_from_json);
-        let request = marked(request, is_from_json).map(|sending| tokio_stream::iter(sending.into_messages()));
+        let encoding = request.get_ref().commands.first().map(|command| command.encoding).unwrap_or_default();
+        let request = encoding.mark(request).map(|sending| tokio_stream::iter(sending.into_messages()));
         let mut service = MachineStreamsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
         let mut incoming = service.submit(request).await?.into_inner();
 

@@ -13,6 +13,7 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::handlers::Origin;
 use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
 use crate::proto::MachineReadResponse;
@@ -30,7 +31,7 @@ pub(super) type Answered = Result<MachineReadResponse, Status>;
 pub(super) struct Query {
     pub(super) bytes: Vec<u8>,
     pub(super) deadline: Deadline,
-    pub(super) is_from_json: bool,
+    pub(super) origin: Origin,
 }
 
 pub(super) struct StreamedQuery {
@@ -163,7 +164,7 @@ impl Backlog {
         let backlog = Self::default();
         backlog.add(tickets.map(|ticket| StreamedQuery {
             ticket,
-            query: Query { bytes: Vec::new(), deadline: Deadline::default(), is_from_json: false },
+            query: Query { bytes: Vec::new(), deadline: Deadline::default(), origin: Origin::default() },
             expiry,
         }));
         backlog

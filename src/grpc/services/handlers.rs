@@ -11,19 +11,17 @@ use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::handle::intake::Encoded;
 use crate::node::panics::guarded;
-use crate::node::proposal::envelope::decode_proposed;
+use crate::node::proposal::envelope::{self, decode_proposed};
 use crate::node::untyped::info::EncodeResponse;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, InSession};
-use crate::state_machine::{CommandError, StateMachine, with_json_rules};
+use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
 
 const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
 
 type Answer = dyn Fn(&AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
 /// The host's check of a client's command. Its error is the reason for a refusal.
 type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
-/// Refuses an encoded command that has an unknown field.
-pub(crate) type FieldCheck = fn(&[u8]) -> Result<(), CommandError>;
 
 /// A command as a client has sent it.
 pub(super) struct ClientCommand<'a> {
@@ -33,12 +31,12 @@ pub(super) struct ClientCommand<'a> {
     pub(super) origin: Origin,
 }
 
-/// What a call's metadata says about how its commands or its query were encoded.
-#[derive(Clone, Copy)]
+/// What a call's metadata says about how its commands or queries were encoded.
+#[derive(Clone, Copy, Default)]
 pub(super) struct Origin {
     /// The newest version of the client's state machine, or 0 if it has named none.
     program_version: u16,
-    pub(super) is_json: bool,
+    is_json: bool,
 }
 
 impl Origin {
@@ -64,7 +62,7 @@ pub(crate) struct Handlers {
     pub(super) shares_views: bool,
     pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
-    pub(crate) field_check: Option<FieldCheck>,
+    pub(crate) allows_unknown_fields: bool,
     newest_version: u16,
 }
 
@@ -78,7 +76,7 @@ impl Handlers {
             shares_views: S::SHARES_VIEWS,
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
-            field_check: None,
+            allows_unknown_fields: false,
             newest_version: *S::VERSIONS.end(),
         }
     }
@@ -100,25 +98,34 @@ impl Handlers {
         }));
     }
 
+    /// What a request from this origin is held to.
+    pub(super) fn rules(&self, origin: Origin) -> Rules {
+        // A newer program's types write its new fields too. The version of a command says that they may be dropped.
+        let is_lenient = self.allows_unknown_fields || origin.program_version > self.newest_version;
+        let unknown_fields = if is_lenient { UnknownFields::Ignored } else { UnknownFields::Refused };
+        Rules { is_from_json: origin.is_json, unknown_fields }
+    }
+
     /// Decodes and checks a client's command, and encodes it for the log.
     pub(super) fn accept(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
-        // A newer program's types write its new fields too. The version of the command says that they may be dropped.
-        if let Some(check) = self.field_check
-            && sent.origin.program_version <= self.newest_version
-        {
-            // After a panic of the type's own code, the decoding below refuses the command.
-            guarded("decode", || check(sent.bytes)).unwrap_or(Ok(())).map_err(Refusal::Invalid)?;
-        }
         (self.accept)(self, node, sent)
     }
 
     fn accept_as<S: StateMachine>(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
+        let Rules { is_from_json, unknown_fields } = self.rules(sent.origin);
+        let decode = |rules| with_rules(rules, || decode_proposed::<S>(sent.bytes)).map_err(Refusal::Invalid);
         // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let decoded = with_json_rules(sent.origin.is_json, || decode_proposed::<S>(sent.bytes));
-        let command = decoded.map_err(Refusal::Invalid)?;
+        let command = decode(Rules { is_from_json, ..Rules::default() })?;
+        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));
+
+        // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
+        let differs = |payload: &[u8]| envelope::open(payload).is_ok_and(|(_, encoded)| encoded != sent.bytes);
+        if unknown_fields == UnknownFields::Refused && payload.as_deref().is_ok_and(differs) {
+            decode(Rules { unknown_fields, ..Rules::default() })?;
+        }
+
         self.check(sent.caller, &command).map_err(Refusal::Denied)?;
         let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
-        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));
         Ok((kind, payload))
     }
 

@@ -166,7 +166,7 @@ impl Machine for MachineService {
         self.roles.require(&request, Role::Reader)?;
         let wanted = Wanted::of(&request, request.get_ref().read);
         let query = Query {
-            is_from_json: Origin::of(request.metadata()).is_json,
+            origin: Origin::of(request.metadata()),
             bytes: request.into_inner().query,
             deadline: wanted.deadline,
         };

@@ -78,8 +78,9 @@ impl MachineStreams {
 
     fn read(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
         self.0.machine.roles.require(&request, Role::Reader)?;
+        let origin = Origin::of(request.metadata());
         let inbox = request.into_inner();
-        let queries = QueryStream::new(Arc::clone(&self.0), inbox.clone());
+        let queries = QueryStream::new(Arc::clone(&self.0), inbox.clone(), origin);
         self.0.streams.open(queries, inbox)
     }
 

@@ -27,7 +27,7 @@ use crate::node::panics::guarded;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, Applied};
 use crate::proto::MachineReadResponse;
-use crate::state_machine::with_json_rules;
+use crate::state_machine::with_rules;
 
 /// The most queries that are answered at a time. Each has a thread and at most one view.
 const WORKERS: usize = 64;
@@ -236,7 +236,7 @@ impl Queries {
 
     fn call_host(&self, state: &Applied<AnyView>, query: &Query) -> Answered {
         let ask = || (self.handlers.answer)(&state.view, &query.bytes);
-        let answer = with_json_rules(query.is_from_json, || guarded("query", ask));
+        let answer = with_rules(self.handlers.rules(query.origin), || guarded("query", ask));
         let panicked = |_| Status::internal("the query panicked; see the log of the node");
         Ok(MachineReadResponse { answer: answer.map_err(panicked)?.map_err(with_details)?, at: Some(at(state)) })
     }
@@ -244,6 +244,7 @@ impl Queries {
 
 #[cfg(test)]
 mod tests {
+    use super::super::handlers::Origin;
     use super::*;
 
     #[test]
@@ -259,7 +260,7 @@ mod tests {
         let _long = stream(10..14);
         drop(stream(20..24));
         let _short = stream(30..32);
-        let query = Query { bytes: Vec::new(), deadline: Deadline::default(), is_from_json: false };
+        let query = Query { bytes: Vec::new(), deadline: Deadline::default(), origin: Origin::default() };
         let (reply, _answered) = oneshot::channel();
         queue.waiting.push_back(Waiting::Call(query, reply));
 

@@ -22,6 +22,7 @@ use tonic::Status;
 
 use super::backlog::{Answered, Backlog, Query, StreamedQuery, Ticket};
 use super::consistency::Wanted;
+use super::handlers::Origin;
 use super::inbox::Inbox;
 use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use crate::grpc::deadline::{self, Deadline};
@@ -35,6 +36,7 @@ const GATHERING: Duration = Duration::from_millis(1);
 pub(super) struct QueryStream {
     shared: Arc<Shared>,
     inbox: Inbox,
+    origin: Origin,
     /// The queries without an outcome. A ticket anywhere else is ignored unless it is here too.
     open: FxHashMap<Ticket, OpenQuery>,
     /// The sum of the lengths of their items.
@@ -72,10 +74,11 @@ struct IndexWait {
 }
 
 impl QueryStream {
-    pub(super) fn new(shared: Arc<Shared>, inbox: Inbox) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, inbox: Inbox, origin: Origin) -> Self {
         Self {
             shared,
             inbox,
+            origin,
             open: FxHashMap::default(),
             bytes: 0,
             last_ticket: 0,
@@ -125,7 +128,7 @@ impl QueryStream {
         self.backlog.add(tickets.into_iter().filter_map(|ticket| {
             let open = self.open.get_mut(&ticket)?;
             let query =
-                Query { bytes: std::mem::take(&mut open.query), deadline: open.wanted.deadline, is_from_json: false };
+                Query { bytes: std::mem::take(&mut open.query), deadline: open.wanted.deadline, origin: self.origin };
             Some(StreamedQuery { ticket, query, expiry: open.expiry })
         }));
     }

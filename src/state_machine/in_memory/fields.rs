@@ -49,6 +49,10 @@ enum Request {
 #[derive(Default)]
 pub(super) struct Tracker {
     mode: Mode,
+    /// The input is a request. Its nesting is bounded, and nobody asks for its buffered fields.
+    is_request: bool,
+    /// The name of the innermost struct, which is the value of its `tag`.
+    struct_name: &'static str,
     /// The fields and variants around the current value, each after a dot. An error leaves it as it is.
     path: String,
     depth: usize,
@@ -68,8 +72,9 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
+    /// A tracker for a request.
     pub(super) fn new(mode: Mode) -> Self {
-        Self { mode, ..Self::default() }
+        Self { mode, is_request: true, ..Self::default() }
     }
 
     pub(super) fn follow<X>(&mut self, inner: X) -> Tracked<'_, X> {
@@ -84,7 +89,6 @@ impl Tracker {
     }
 
     /// The paths of the fields that were ignored, whatever their values.
-    #[cfg(feature = "grpc")]
     pub(super) fn ignored_paths(&self) -> impl Iterator<Item = &str> {
         self.ignored.keys().map(String::as_str)
     }
@@ -150,6 +154,12 @@ impl Tracker {
     }
 
     fn note_ignored(&mut self) {
+        // A struct writes its tag and never reads it. The type of a query cannot show that, since it is never encoded.
+        if self.is_request && self.sample != 0 && self.sample == of_bytes(self.struct_name) {
+            self.sample = 0;
+            return;
+        }
+
         let path = self.path.trim_start_matches('.');
         let filled = take(&mut self.sample) != 0;
         if let Some(any) = self.ignored.get_mut(path) {
@@ -162,6 +172,7 @@ impl Tracker {
     /// Notes the field whose name follows the dot at `start` of the path.
     fn note_buffered(&mut self, start: usize) {
         if let Some(name) = self.path.get(start + 1..)
+            && !self.is_request
             && self.buffered.len() < FIELDS
         {
             let field = || (self.path.trim_start_matches('.').to_owned(), self.sample);
@@ -248,7 +259,21 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         deserialize_newtype_struct(name: &'static str)
         deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: &'static str, len: usize)
-        deserialize_struct(name: &'static str, fields: &'static [&'static str])
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, X::Error> {
+        let Self { inner, tracker, .. } = self;
+        tracker.begin(Request::Typed);
+        let outer = replace(&mut tracker.struct_name, name);
+        let value = inner.deserialize_struct(name, fields, tracker.follow(visitor));
+        tracker.struct_name = outer;
+        tracker.request = Request::Typed;
+        value
     }
 
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
@@ -332,7 +357,7 @@ macro_rules! unsigned_visits {
 macro_rules! descents {
     ($($method:ident($access:ident))*) => {$(
         fn $method<A: $access<'de>>(self, access: A) -> Result<X::Value, A::Error> {
-            if self.tracker.depth == DEPTH && self.tracker.mode == Mode::Plain {
+            if self.tracker.depth == DEPTH && !self.tracker.is_request {
                 self.tracker.is_incomplete = true;
                 return self.inner.$method(access);
             }

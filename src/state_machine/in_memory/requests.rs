@@ -16,28 +16,78 @@ use super::{COMMAND_DEPTH, Unreadable, read, read_with};
 /// What a derived `Deserialize` says it expects in place of a variant's name.
 const EXPECTED_VARIANT: &str = "expected variant identifier";
 
-thread_local! {
-    /// Neither `StateMachine::decode` nor the host's function for queries has a parameter for this.
-    static HAS_JSON_RULES: Cell<bool> = const { Cell::new(false) };
+/// What a request is held to beyond its type. The default adds nothing, as for an entry of the log.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Rules {
+    pub(crate) is_from_json: bool,
+    pub(crate) unknown_fields: UnknownFields,
 }
 
-/// Runs `decode`, which must not unwind. If `is_from_json`, the first request that it reads is held to JSON's rules.
-#[cfg(feature = "grpc")]
-pub(crate) fn with_json_rules<T>(is_from_json: bool, decode: impl FnOnce() -> T) -> T {
-    HAS_JSON_RULES.set(is_from_json);
+/// What becomes of the fields of a request that its type does not read.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum UnknownFields {
+    #[default]
+    Ignored,
+    /// They are the mistake of a client.
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
+    Refused,
+}
+
+thread_local! {
+    /// Neither `StateMachine::decode` nor the host's function for queries has a parameter for this. It also reaches an
+    /// `InMemory` that the host has wrapped.
+    static RULES: Cell<Rules> = Cell::default();
+}
+
+/// Runs `decode`, which must not unwind. The first request that it reads is held to the `rules`.
+pub(crate) fn with_rules<T>(rules: Rules, decode: impl FnOnce() -> T) -> T {
+    RULES.set(rules);
     let decoded = decode();
-    HAS_JSON_RULES.set(false);
+    RULES.take();
     decoded
 }
 
-/// Decodes a command or a query, which any client may have sent.
-pub(crate) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
-    // The decoder counts the levels of enums only when it skips them.
-    read::<IgnoredAny>(bytes, COMMAND_DEPTH)?;
-    if HAS_JSON_RULES.take() {
+/// Decodes a command or a query, which any client may have sent, whatever the rules are.
+pub(super) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
+    check_nesting(bytes)?;
+    read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error))
+}
+
+/// Decodes a query. Its type need not be `Serialize`, so only the fields that a tracker sees ignored are unknown.
+#[cfg(feature = "grpc")]
+pub(crate) fn read_query<Q: DeserializeOwned>(bytes: &[u8]) -> io::Result<Q> {
+    // The path is empty if the type takes any query.
+    read_by_rules(bytes, |_, tracker| tracker.ignored_paths().find(|path| !path.is_empty()).map(str::to_owned))
+}
+
+/// Decodes a request by the present [`Rules`]. `first_unknown` returns the path of an unknown field.
+pub(super) fn read_by_rules<V: DeserializeOwned>(
+    bytes: &[u8],
+    first_unknown: impl FnOnce(&V, &Tracker) -> Option<String>,
+) -> io::Result<V> {
+    let rules = RULES.take();
+    check_nesting(bytes)?;
+    if rules.is_from_json {
         check_json_rules::<V>(bytes)?;
     }
-    read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error))
+
+    let cure = match rules.unknown_fields {
+        UnknownFields::Ignored => return read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error)),
+        UnknownFields::Refused => "correct it or leave it out, or let the service call `allow_unknown_fields`",
+    };
+    let mut tracker = Tracker::new(Mode::Plain);
+    let request = follow(bytes, &mut tracker).map_err(|error| explained::<V>(bytes, error))?;
+
+    let Some(path) = first_unknown(&request, &tracker) else {
+        return Ok(request);
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown field `{}`: {cure}", path.escape_debug())))
+}
+
+/// The decoder counts the levels of enums only when it skips them. This also proves each length that the request
+/// states, before a collection reserves room for it.
+fn check_nesting(bytes: &[u8]) -> io::Result<()> {
+    read::<IgnoredAny>(bytes, COMMAND_DEPTH).map(drop)
 }
 
 fn check_json_rules<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
@@ -130,7 +180,7 @@ mod tests {
 
     fn decode(sent: &impl Serialize, is_from_json: bool) -> Result<Command, String> {
         let bytes = to_bytes(sent).expect("encoded");
-        with_json_rules(is_from_json, || read_request(&bytes)).map_err(|error| error.to_string())
+        with_rules(Rules { is_from_json, ..Rules::default() }, || read_query(&bytes)).map_err(|error| error.to_string())
     }
 
     fn assert_only_json_refuses(sent: &impl Serialize, cause: &str) {

@@ -8,33 +8,24 @@
 //! known fields, as by `alias`. So a suspect gets another value, and is unknown if that changes nothing.
 
 use std::collections::HashSet;
+use std::io;
 
 use serde::Serialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 
-use super::fields::Tracker;
+use super::fields::{Mode, Tracker};
 use super::places::{each_field, skip_value, skipped_fields};
-use super::requests::{explained, follow};
-use super::{COMMAND_DEPTH, fingerprint, invalid, read, to_bytes};
-use crate::state_machine::CommandError;
+use super::requests::{follow, read_by_rules};
+use super::{COMMAND_DEPTH, fingerprint, read, to_bytes};
 
 /// The most suspects of one command that are tested, since each test decodes the whole command.
 const SUSPECTS: usize = 16;
 /// Bytes that are not UTF-8, which few types accept and hardly any command contains.
 const OTHER_VALUE: &[u8] = b"\xc4\x08\xff\xfe\x00probe";
 
-/// Refuses a command with a field that `C` does not know. If it is no `C` at all, the error names the field at fault.
-pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(sent: &[u8]) -> Result<(), CommandError> {
-    // This bounds the nesting for all that follows.
-    read::<IgnoredAny>(sent, COMMAND_DEPTH).map_err(invalid)?;
-    let mut tracker = Tracker::default();
-    let command = follow::<C>(sent, &mut tracker).map_err(|error| invalid(explained::<C>(sent, error)))?;
-    match first_unknown(sent, &command, &tracker) {
-        Some(path) => {
-            Err(CommandError { field: "command".to_owned(), why: format!("unknown field `{}`", path.escape_debug()) })
-        }
-        None => Ok(()),
-    }
+/// Decodes a command by the present [rules](super::requests::Rules).
+pub(super) fn read_command<C: Serialize + DeserializeOwned>(sent: &[u8]) -> io::Result<C> {
+    read_by_rules(sent, |command, tracker| first_unknown(sent, command, tracker))
 }
 
 /// The path of an unknown field in `sent`, from which the `tracker` has seen `command` being decoded.
@@ -46,7 +37,7 @@ fn first_unknown<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, trac
     // A command that cannot be encoded is refused later, for that reason.
     let encoded = to_bytes(command).ok().filter(|encoded| encoded != sent)?;
     let own = OwnFields::of(command, &encoded)?;
-    let mut unread = Tracker::default();
+    let mut unread = Tracker::new(Mode::Plain);
     if tracker.ignored_paths().next().is_some() {
         follow::<C>(&encoded, &mut unread).ok()?;
     }
@@ -136,6 +127,7 @@ mod tests {
     use serde::Deserialize;
     use serde_json::{Value, json};
 
+    use super::super::requests::{Rules, UnknownFields, with_rules};
     use super::*;
 
     #[derive(Default, Serialize, Deserialize)]
@@ -177,7 +169,8 @@ mod tests {
 
     fn check(command: &impl Serialize) -> Result<(), String> {
         let bytes = to_bytes(command).expect("encoded");
-        deny_unknown_fields::<Command>(&bytes).map_err(|error| error.why)
+        let rules = Rules { unknown_fields: UnknownFields::Refused, ..Rules::default() };
+        with_rules(rules, || read_command::<Command>(&bytes)).map(drop).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -204,7 +197,8 @@ mod tests {
         ] {
             let mut command = command.clone();
             command.pointer_mut(object).expect(object)[name] = Value::from(0);
-            assert_eq!(check(&command), Err(format!("unknown field `{path}`")));
+            let why = check(&command).expect_err(path);
+            assert!(why.starts_with(&format!("unknown field `{path}`")), "{why}");
         }
     }
 }
