@@ -1,8 +1,11 @@
 //! State machines whose state, commands and responses are encoded by serde.
 
 mod copies;
+mod excerpts;
 mod fields;
 mod fingerprint;
+#[cfg(any(feature = "testing", feature = "sim"))]
+pub mod fuzz;
 mod places;
 mod requests;
 mod snapshot_reader;
@@ -389,6 +392,7 @@ fn read_with<'de, V>(
     deserializer.set_max_depth(depth);
     let value = seed.deserialize(&mut deserializer).map_err(|error| match error {
         decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => error,
+        decode::Error::Syntax(why) => malformed(&excerpts::of_error(&why)),
         other => malformed(&other.to_string()),
     })?;
 

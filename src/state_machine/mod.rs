@@ -12,6 +12,9 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
+#[cfg(any(feature = "testing", feature = "sim"))]
+#[doc(hidden)]
+pub use in_memory::fuzz;
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::read_query;
 pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass};

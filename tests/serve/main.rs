@@ -9,10 +9,15 @@ mod cluster;
 mod common;
 mod dev;
 mod embedded;
+#[cfg(feature = "testing")]
+#[path = "../common/heap.rs"]
+mod heap;
 mod ipv6;
 mod metrics;
 mod python;
 mod refusals;
+#[cfg(feature = "testing")]
+mod request_memory;
 mod server;
 mod shell;
 mod shortages;

@@ -11,6 +11,7 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 
+use super::excerpts;
 use super::fingerprint::{self, of_bytes, of_float, of_integer};
 
 /// Deeper values of a state are not followed, so that a deep state needs hardly more stack than without a tracker.
@@ -84,7 +85,7 @@ impl Tracker {
     /// The field at which decoding has failed with `message`. It is empty for the state as a whole.
     pub(super) fn failed_field(&self, message: &str) -> String {
         let missing = message.strip_prefix("missing field `").unwrap_or_default();
-        let path = format!("{}.{}", self.path, missing.trim_end_matches('`'));
+        let path = format!("{}.{}", excerpts::of_path(&self.path), missing.trim_end_matches('`'));
         path.trim_matches('.').to_owned()
     }
 
@@ -160,12 +161,12 @@ impl Tracker {
             return;
         }
 
-        let path = self.path.trim_start_matches('.');
+        let path = excerpts::of_path(self.path.trim_start_matches('.'));
         let filled = take(&mut self.sample) != 0;
-        if let Some(any) = self.ignored.get_mut(path) {
+        if let Some(any) = self.ignored.get_mut(&*path) {
             *any |= filled;
         } else if self.ignored.len() < FIELDS {
-            self.ignored.insert(path.to_owned(), filled);
+            self.ignored.insert(path.into_owned(), filled);
         }
     }
 
@@ -175,7 +176,7 @@ impl Tracker {
             && !self.is_request
             && self.buffered.len() < FIELDS
         {
-            let field = || (self.path.trim_start_matches('.').to_owned(), self.sample);
+            let field = || (excerpts::of_path(self.path.trim_start_matches('.')).into_owned(), self.sample);
             self.buffered.entry(of_bytes(name)).or_insert_with(field);
         }
     }

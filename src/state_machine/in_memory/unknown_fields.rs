@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::fields::{Mode, Tracker};
 use super::places::{each_field, skip_value, skipped_fields};
 use super::requests::{follow, read_by_rules};
-use super::{COMMAND_DEPTH, fingerprint, read, to_bytes};
+use super::{COMMAND_DEPTH, excerpts, fingerprint, read, to_bytes};
 
 /// The most suspects of one command that are tested, since each test decodes the whole command.
 const SUSPECTS: usize = 16;
@@ -116,7 +116,7 @@ fn dropped_from_buffer<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C
         // If the type writes a field that it never reads, anything may be in it.
         let parent = around.iter().rev().find_map(|value| *value);
         if is_ignored(field.from_value) && !parent.is_some_and(is_ignored) {
-            unknown = Some(field.path.join("."));
+            unknown = Some(excerpts::of_path(&field.path.join(".")).into_owned());
         }
     });
     unknown
