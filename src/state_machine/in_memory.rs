@@ -6,6 +6,7 @@ mod fields;
 mod fingerprint;
 #[cfg(any(feature = "testing", feature = "sim"))]
 pub mod fuzz;
+mod lossy_forms;
 mod places;
 mod requests;
 mod snapshot_reader;
@@ -52,7 +53,8 @@ const DIGEST_BITS: u32 = 112;
 /// From about a million keys, use persistent ones, such as those of the crate `imbl`.
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
-/// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.
+/// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place. A command that
+/// would change in this way is refused.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///
@@ -173,7 +175,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn encode(command: &T::Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
-        write(command, out).map_err(invalid)
+        let begin = out.len();
+        write(command, &mut *out).and_then(|()| lossy_forms::check(command, &out[begin..])).map_err(invalid)
     }
 
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
@@ -208,8 +211,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         changes: &mut Changes,
     ) -> Result<T::Response, CommandError> {
         // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
-        let command =
-            if most_levels(payload) < COMMAND_DEPTH - 1 { read(payload, COMMAND_DEPTH) } else { read_request(payload) };
+        let command = if may_be_too_deep(payload) { read_request(payload) } else { read(payload, COMMAND_DEPTH) };
         Ok(self.apply_and_tell(context, command.map_err(invalid)?, changes))
     }
 
@@ -347,6 +349,10 @@ pub(crate) fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
     // Most values then need one allocation.
     let mut bytes = Vec::with_capacity(256);
     write(value, &mut bytes).map(|()| bytes)
+}
+
+fn may_be_too_deep(command: &[u8]) -> bool {
+    most_levels(command) >= COMMAND_DEPTH - 1
 }
 
 /// Counts the bytes that could begin a map, an array or an extension, and so a level of nesting.

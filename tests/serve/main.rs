@@ -13,6 +13,8 @@ mod embedded;
 #[path = "../common/heap.rs"]
 mod heap;
 mod ipv6;
+#[cfg(feature = "testing")]
+mod lossy_commands;
 mod metrics;
 mod python;
 mod refusals;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::short_bytes::copy_if_short;
 use crate::config::limits;
 use crate::node::panics::{Panicked, guarded};
-use crate::state_machine::{CommandError, StateMachine};
+use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
 use crate::types::LogIndex;
 
 /// Bytes of the header outside of sessions.
@@ -137,7 +137,8 @@ pub(crate) fn encode_again<S: StateMachine>(
         if decoded_from == Some(encoded) {
             return Ok(());
         }
-        decode_proposed::<S>(encoded).map(drop).map_err(|error| CommandError {
+        let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
+        with_rules(rules, || decode_proposed::<S>(encoded)).map(drop).map_err(|error| CommandError {
             why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
             ..error
         })

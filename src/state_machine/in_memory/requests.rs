@@ -11,7 +11,7 @@ use rmp_serde::Deserializer;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::fields::{Mode, Tracker};
-use super::{COMMAND_DEPTH, Unreadable, read, read_with};
+use super::{COMMAND_DEPTH, Unreadable, may_be_too_deep, read, read_with};
 
 /// What a derived `Deserialize` says it expects in place of a variant's name.
 const EXPECTED_VARIANT: &str = "expected variant identifier";
@@ -31,6 +31,8 @@ pub(crate) enum UnknownFields {
     /// They are the mistake of a client.
     #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
     Refused,
+    /// The type has just written them itself, so its encoding loses values.
+    Lost,
 }
 
 thread_local! {
@@ -66,7 +68,10 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
     first_unknown: impl FnOnce(&V, &Tracker) -> Option<String>,
 ) -> io::Result<V> {
     let rules = RULES.take();
-    check_nesting(bytes)?;
+    // What the type has written states true lengths. The pass that this saves makes up for the tracker.
+    if rules.unknown_fields != UnknownFields::Lost || may_be_too_deep(bytes) {
+        check_nesting(bytes)?;
+    }
     if rules.is_from_json {
         check_json_rules::<V>(bytes)?;
     }
@@ -74,6 +79,7 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
     let cure = match rules.unknown_fields {
         UnknownFields::Ignored => return read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error)),
         UnknownFields::Refused => "correct it or leave it out, or let the service call `allow_unknown_fields`",
+        UnknownFields::Lost => "use an ordinary enum in place of `untagged`, or `skip` the field",
     };
     let mut tracker = Tracker::new(Mode::Plain);
     let request = follow(bytes, &mut tracker).map_err(|error| explained::<V>(bytes, error))?;

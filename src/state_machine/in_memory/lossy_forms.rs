@@ -1,0 +1,194 @@
+//! Refuses a command whose encoding leaves out a value that its decoding does not put back.
+//!
+//! A `Some` around a value that is written as nil is read as `None`, and a field that `skip_serializing_if` leaves out
+//! gets its default. Whether that changes the command depends on its `Deserialize`, so a command with either form is
+//! decoded. The two are compared by how often each field has a form, since a hash set changes its order.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use rmp_serde::encode::Error;
+use serde::de::DeserializeOwned;
+use serde::ser::{self, Serialize, Serializer};
+
+use super::requests::read_request;
+
+type Name = &'static str;
+
+/// How a field is encoded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Form {
+    Written,
+    Skipped,
+    /// The field contains a `Some` that is written as nil.
+    SomeNil,
+}
+
+/// Fails if `encoded` would be decoded to another value than this `command`, because of one of these forms.
+pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]) -> io::Result<()> {
+    let forms = count_lossy(command);
+    if forms == (0, 0) {
+        return Ok(());
+    }
+    // The node refuses a command that cannot be decoded at all, and says why.
+    let Ok(decoded) = read_request::<C>(encoded) else {
+        return Ok(());
+    };
+    if count_lossy(&decoded) == forms {
+        return Ok(());
+    }
+
+    let mut gained = BTreeMap::<_, isize>::new();
+    each_form(&decoded, |form, field| *gained.entry((form, field)).or_default() += 1);
+    each_form(command, |form, field| *gained.entry((form, field)).or_default() -= 1);
+
+    let is_filled = |field| gained.get(&(Form::Written, field)).is_some_and(|count| *count > 0);
+    let why = gained.iter().find_map(|(&(form, field), &count)| match form {
+        Form::SomeNil if count < 0 => Some(format!(
+            "`Some(None)`, `Some(())` or a `Some` of null{} would be decoded as `None`: use an enum in its place",
+            if field.is_empty() { String::new() } else { format!(" in `{field}`") }
+        )),
+        Form::Skipped if count < 0 && is_filled(field) => Some(format!(
+            "`{field}` is left out, and would be decoded as another value: make its `skip_serializing_if` agree with \
+             its `default`"
+        )),
+        _ => None,
+    });
+    why.map_or(Ok(()), |why| Err(io::Error::other(why)))
+}
+
+/// Counts the skipped fields, and each `Some` that is written as nil. This allocates nothing.
+fn count_lossy(command: &impl Serialize) -> (usize, usize) {
+    let mut skipped = 0;
+    let mut nils = 0;
+    each_form(command, |form, _| {
+        skipped += usize::from(form == Form::Skipped);
+        nils += usize::from(form == Form::SomeNil);
+    });
+    (skipped, nils)
+}
+
+fn each_form(command: &impl Serialize, mut visit: impl FnMut(Form, Name)) {
+    // The command has just been encoded or decoded. If its type fails now, the forms up to there are all that is known.
+    let _ = command.serialize(Search { field: "", visit: &mut visit });
+}
+
+/// A serializer that reports forms, and returns whether its value is written as nil.
+struct Search<'a, F> {
+    /// The innermost field around the value.
+    field: Name,
+    visit: &'a mut F,
+}
+
+type IsNil = Result<bool, Error>;
+
+impl<F: FnMut(Form, Name)> Search<'_, F> {
+    fn part(&mut self, field: Name, value: &(impl Serialize + ?Sized)) -> IsNil {
+        value.serialize(Search { field, visit: &mut *self.visit })
+    }
+}
+
+macro_rules! methods {
+    ($output:ty = |$search:ident| $result:expr; $($method:ident($($type:ty),*))*) => {$(
+        fn $method(self, $(_: $type),*) -> Result<$output, Error> {
+            let $search = self;
+            Ok($result)
+        }
+    )*};
+}
+
+impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
+    type Ok = bool;
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    methods! { bool = |_search| true; serialize_none() serialize_unit() }
+    methods! { bool = |_search| false;
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_bool(bool) serialize_f32(f32) serialize_f64(f64) serialize_char(char)
+        serialize_str(&str) serialize_bytes(&[u8]) serialize_unit_struct(Name) serialize_unit_variant(Name, u32, Name)
+    }
+    methods! { Self = |search| search;
+        serialize_seq(Option<usize>) serialize_tuple(usize) serialize_tuple_struct(Name, usize)
+        serialize_map(Option<usize>) serialize_struct(Name, usize)
+        serialize_tuple_variant(Name, u32, Name, usize) serialize_struct_variant(Name, u32, Name, usize)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(mut self, value: &T) -> IsNil {
+        let is_nil = self.part(self.field, value)?;
+        if is_nil {
+            (self.visit)(Form::SomeNil, self.field);
+        }
+        Ok(is_nil)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> IsNil {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, _: Name, value: &T) -> IsNil {
+        value.serialize(self).map(|_| false)
+    }
+
+    /// The default would format the value.
+    fn collect_str<T: std::fmt::Display + ?Sized>(self, _: &T) -> IsNil {
+        Ok(false)
+    }
+}
+
+macro_rules! collections {
+    ($($kind:ident: $($method:ident)*;)*) => {$(
+        impl<F: FnMut(Form, Name)> ser::$kind for Search<'_, F> {
+            type Ok = bool;
+            type Error = Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Error> {
+                self.part(self.field, part).map(drop)
+            })*
+
+            fn end(self) -> IsNil {
+                Ok(false)
+            }
+        }
+    )*};
+}
+
+collections! {
+    SerializeSeq: serialize_element;
+    SerializeTuple: serialize_element;
+    SerializeTupleStruct: serialize_field;
+    SerializeTupleVariant: serialize_field;
+    SerializeMap: serialize_key serialize_value;
+}
+
+macro_rules! structs {
+    ($($kind:ident)*) => {$(
+        impl<F: FnMut(Form, Name)> ser::$kind for Search<'_, F> {
+            type Ok = bool;
+            type Error = Error;
+
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Result<(), Error> {
+                (self.visit)(Form::Written, name);
+                self.part(name, value).map(drop)
+            }
+
+            fn skip_field(&mut self, name: Name) -> Result<(), Error> {
+                (self.visit)(Form::Skipped, name);
+                Ok(())
+            }
+
+            fn end(self) -> IsNil {
+                Ok(false)
+            }
+        }
+    )*};
+}
+
+structs! { SerializeStruct SerializeStructVariant }

@@ -1,0 +1,119 @@
+//! Serde commands that would not be decoded as they were written, from a client and from the node's own process.
+
+use std::collections::HashSet;
+
+use conveyor_raft::client::{ClientError, TypedClient};
+use conveyor_raft::grpc::Role;
+use conveyor_raft::server::{ServerBuilder, TestServer};
+use conveyor_raft::{ApplyContext, InMemory, ProposeError, SerdeStateMachine};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+
+use crate::common::waiting_guard;
+use crate::test_server::Outcome;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Command {
+    Nested { owner: Option<Option<u8>> },
+    Units(Vec<Option<()>>),
+    Json(Option<Value>),
+    Patches(HashSet<Patch>),
+    Retry(Retry),
+    Untagged(Untagged),
+}
+
+/// The usual way to tell a field that is cleared from one that is left alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Patch {
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    owner: Option<Option<u8>>,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    trace: Option<u8>,
+}
+
+fn present<'de, D: Deserializer<'de>>(decoder: D) -> Result<Option<Option<u8>>, D::Error> {
+    Option::deserialize(decoder).map(Some)
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Retry {
+    #[serde(default = "three", skip_serializing_if = "Option::is_none")]
+    times: Option<u8>,
+}
+
+fn three() -> Option<u8> {
+    Some(3)
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Delete { key: u8 },
+    Put { key: u8, value: u8 },
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Count(u8);
+
+impl SerdeStateMachine for Count {
+    type Command = Command;
+    type Response = Command;
+
+    fn apply(&mut self, _: &ApplyContext, command: Command) -> Command {
+        self.0 += 1;
+        command
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_would_change_on_its_way_is_refused() {
+    let _guard = waiting_guard();
+    let server = TestServer::start(ServerBuilder::new(InMemory::<Count>::default)).await;
+    let client = TypedClient::<InMemory<Count>>::from(server.client(Role::Writer));
+    let node = server.node().await;
+
+    for (command, cause) in [
+        (Command::Nested { owner: Some(None) }, "in `owner` would be decoded as `None`: use an enum"),
+        (Command::Units(vec![None, Some(())]), "would be decoded as `None`"),
+        (Command::Json(Some(Value::Null)), "would be decoded as `None`"),
+        (Command::Retry(Retry { times: None }), "`times` is left out"),
+        (Command::Untagged(Untagged::Put { key: 1, value: 2 }), "`Untagged.value`"),
+    ] {
+        let remote = client.propose_once(&command).await;
+        assert!(matches!(&remote, Err(ClientError::Invalid { why, .. }) if why.contains(cause)), "{remote:?}");
+        let local = node.propose(command).await;
+        assert!(matches!(&local, Err(ProposeError::Invalid(error)) if error.why.contains(cause)), "{local:?}");
+    }
+
+    // Here the node itself would leave out the field.
+    let untyped = client.untyped().propose_bytes(*b"\x81\xa5Retry\x81\xa5times\xc0").await;
+    assert!(matches!(&untyped, Err(ClientError::Invalid { why, .. }) if why.contains("`times`")), "{untyped:?}");
+    assert_eq!(node.state().await.0, 0);
+}
+
+#[tokio::test]
+async fn the_same_forms_are_applied_if_they_are_decoded_as_written() -> Outcome {
+    let _guard = waiting_guard();
+    let server = TestServer::start(ServerBuilder::new(InMemory::<Count>::default)).await;
+    let client = TypedClient::<InMemory<Count>>::from(server.client(Role::Writer));
+    let node = server.node().await;
+
+    let owners = [None, Some(None)].into_iter().chain((0..20).map(|owner| Some(Some(owner))));
+    for command in [
+        Command::Nested { owner: None },
+        Command::Nested { owner: Some(Some(0)) },
+        Command::Json(Some(json!([null]))),
+        Command::Patches(owners.map(|owner| Patch { owner, trace: None }).collect()),
+        Command::Retry(Retry { times: Some(0) }),
+        Command::Untagged(Untagged::Delete { key: 1 }),
+    ] {
+        assert_eq!(client.propose_once(&command).await?, command);
+        assert_eq!(node.propose(command.clone()).await?, command);
+    }
+
+    // The type itself says that this field is not to be read.
+    let traced = |trace| Command::Patches([Patch { owner: None, trace }].into());
+    assert_eq!(client.propose_once(&traced(Some(1))).await?, traced(None));
+    assert_eq!(node.propose(traced(Some(1))).await?, traced(None));
+    Ok(())
+}
