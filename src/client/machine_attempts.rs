@@ -46,14 +46,14 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Clone, Debug)]
-pub(super) struct EncodedCommand {
-    pub(super) bytes: Vec<u8>,
-    pub(super) version: u16,
-    pub(super) encoding: Encoding,
+pub(crate) struct EncodedCommand {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) version: u16,
+    pub(crate) encoding: Encoding,
 }
 
 impl EncodedCommand {
-    pub(super) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
+    pub(crate) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
         let mut bytes = Vec::new();
         let invalid = |CommandError { field, why }| ClientError::Invalid { field, why };
         S::encode(command, &mut bytes).map_err(invalid)?;
@@ -66,12 +66,12 @@ impl EncodedCommand {
         Self { bytes, version, encoding: Encoding::default() }
     }
 
-    pub(super) fn from_json(bytes: Vec<u8>) -> Self {
+    pub(crate) fn from_json(bytes: Vec<u8>) -> Self {
         Self { bytes, version: 1, encoding: Encoding::JSON }
     }
 
     /// Whether it may have fields of a later version than it needs. They have their defaults, so a node may drop them.
-    fn may_have_newer_fields(&self) -> bool {
+    pub(crate) fn may_have_newer_fields(&self) -> bool {
         self.encoding.program_version > self.version
     }
 

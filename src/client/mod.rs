@@ -107,6 +107,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use error::ClientError;
+#[cfg(feature = "commands")]
+pub(crate) use machine_attempts::EncodedCommand;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
 pub use sessions::numbered::{Numbered, NumberedCommand};

@@ -25,6 +25,7 @@ mod pace;
 mod ports;
 mod propose;
 mod query;
+mod serde_command;
 mod shared;
 mod snapshot;
 mod split;

@@ -17,7 +17,7 @@ use crate::commands::input::{self, Item, Place, Problems, Shape, Source};
 use crate::commands::msgpack;
 use crate::commands::output::{self, note, say};
 use crate::commands::pace::Pace;
-use crate::config::limits::MAX_LARGE_COMMAND;
+use crate::commands::serde_command::{Parse, SerdeCommand};
 use crate::proto::{self, Certainty, MachineProposeResponse, ProposeResponse, Rejected};
 use crate::router::json;
 use crate::server::failure::{Exit, Failure};
@@ -131,9 +131,12 @@ pub(crate) struct SerdeProposeArgs {
 trait Command: Sized + Send + 'static {
     const SHAPE: Shape;
 
-    fn parse(value: Value) -> Result<Self, String>;
-
     fn encoded_len(&self) -> usize;
+
+    /// Whether one call can carry both commands.
+    fn can_follow(&self, _earlier: &Self) -> bool {
+        true
+    }
 
     /// The time at which it was recorded.
     fn at_ms(&self) -> Option<u64> {
@@ -148,10 +151,6 @@ type Results = Vec<Result<CommandOutcome, ClientError>>;
 
 impl Command for json::Line {
     const SHAPE: Shape = Shape::Object;
-
-    fn parse(value: Value) -> Result<Self, String> {
-        input::router_command(value)
-    }
 
     fn encoded_len(&self) -> usize {
         proto::RouterCommand::from(self.command.clone()).encoded_len()
@@ -168,40 +167,23 @@ impl Command for json::Line {
     }
 }
 
-/// A command of a serde state.
-struct SerdeCommand {
-    bytes: Vec<u8>,
-    /// Whether the command is an array, which may have been meant as a list of commands.
-    is_array: bool,
-}
-
 impl Command for SerdeCommand {
     const SHAPE: Shape = Shape::Any;
 
-    fn parse(value: Value) -> Result<Self, String> {
-        let is_array = value.is_array();
-        let bytes = msgpack::from_json(value)?;
-        // No node takes more. A large command is a batch of its own, so a node with a lower limit refuses only that.
-        if bytes.len() > MAX_LARGE_COMMAND {
-            return Err(format!("command: {} bytes encoded; at most {MAX_LARGE_COMMAND}", bytes.len()));
-        }
-        Ok(Self { bytes, is_array })
+    fn encoded_len(&self) -> usize {
+        self.encoded.bytes.len()
     }
 
-    fn encoded_len(&self) -> usize {
-        self.bytes.len()
+    fn can_follow(&self, earlier: &Self) -> bool {
+        self.encoded.encoding == earlier.encoded.encoding
     }
 
     async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError> {
-        let arrays: Vec<_> = commands.iter().map(|command| command.is_array).collect();
-        let commands = commands.into_iter().map(|command| command.bytes).collect();
-        let mut results = session.propose_batch_of_bytes(commands).await?;
-        for (result, is_array) in results.iter_mut().zip(arrays) {
-            if is_array && let Err(ClientError::Invalid { why, .. }) = result {
-                why.push_str(
-                    "; this array was taken as one command, whereas an outer array of arrays or objects is taken as \
-                     a list of commands",
-                );
+        let (commands, doubts): (_, Vec<_>) = commands.into_iter().map(|one| (one.encoded, one.doubts)).unzip();
+        let mut results = session.propose_encoded_batch(commands).await?;
+        for (result, doubts) in results.iter_mut().zip(doubts) {
+            if let Err(ClientError::Invalid { why, .. }) = result {
+                doubts.explain(why);
             }
         }
         Ok(results.into_iter().map(CommandOutcome::of_serde_state).collect())
@@ -221,22 +203,22 @@ type Input<C> = mpsc::Receiver<Item<C>>;
 pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
     if args.serde {
         let unserved = format!("{NO_SERDE_STATE}: if it runs Conveyor's router, leave out --serde");
-        propose_all::<SerdeCommand>(args, Some(&unserved)).await
+        propose_all(args, SerdeCommand::untyped, Some(&unserved)).await
     } else {
-        propose_all::<json::Line>(args, None).await
+        propose_all(args, input::router_command, None).await
     }
 }
 
 /// The `propose` of a host that has a serde state.
-pub(crate) async fn run_for_serde_state(args: SerdeProposeArgs) -> Result<(), Failure> {
+pub(super) async fn run_for_serde_state(args: SerdeProposeArgs, parse: Parse<SerdeCommand>) -> Result<(), Failure> {
     let SerdeProposeArgs { client, commands, input, serde: _, forward } = args;
     let args = ProposeArgs { client, commands, input, serde: true, pace: None, forward };
     let unserved = format!("{NO_SERDE_STATE}: check that the endpoints belong to this service");
-    propose_all::<SerdeCommand>(args, Some(&unserved)).await
+    propose_all(args, parse, Some(&unserved)).await
 }
 
 /// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
-async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> Result<(), Failure> {
+async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: Option<&str>) -> Result<(), Failure> {
     let source = match args.input {
         Some(path) => Source::open_as(&path, C::SHAPE)?,
         None => Source::of_arguments(args.commands, C::SHAPE),
@@ -257,7 +239,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> R
         bar,
     };
 
-    let input = source.spawn(C::parse, |command| command.encoded_len() > BATCH_BYTES)?;
+    let input = source.spawn(parse, |command| command.encoded_len() > BATCH_BYTES)?;
     let result = run.all(input).await;
     run.bar.finish_and_clear();
 
@@ -344,7 +326,8 @@ impl<C: Command> Run<'_, C> {
             }
 
             // An invalid line also ends the batch, so that outcomes are printed in order.
-            let fits = item.value.is_ok() && wait.is_zero() && bytes <= BATCH_BYTES;
+            let can_join = |command: &C| batch.commands.last().is_none_or(|earlier| command.can_follow(earlier));
+            let fits = item.value.as_ref().is_ok_and(can_join) && wait.is_zero() && bytes <= BATCH_BYTES;
             if !fits && !batch.commands.is_empty() {
                 self.next = Some(item);
                 break;

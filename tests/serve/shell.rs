@@ -456,6 +456,34 @@ async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
 }
 
 #[tokio::test]
+async fn the_propose_of_a_host_states_the_version_of_each_command() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
+    let _guard = common::waiting_guard();
+    let old = || ServerBuilder::new(InMemory::<v1::Queue>::default);
+    let plain = r#"{"Push":{"job":"plain","urgent":false}}"#;
+    let urgent = r#"{"Push":{"job":"urgent","urgent":true}}"#;
+    let wrong = r#"{"Push":{"job":"wrong","urgent":"yes"}}"#;
+    let misspelt = r#"{"Push":{"job":"misspelt","urgnt":true}}"#;
+
+    for (old, applied) in [(old(), &["plain"; 2][..]), (old().allow_unknown_fields(), &["plain", "misspelt", "plain"])]
+    {
+        let site = Site::new(1);
+        let server = old.settings_file(site.config(1)).start().await.expect("started");
+        let certs = site.path("certs").display().to_string();
+        let args = ["propose", plain, urgent, misspelt, wrong, plain, "--certs", &certs, "-e", &site.endpoint(1)];
+        let args = args.map(str::to_owned);
+
+        let new = move || ServerBuilder::new(InMemory::<v2::Queue>::default).all_commands("2").run_with(args);
+        assert_eq!(tokio::task::spawn_blocking(new).await.expect("it ends"), ExitCode::FAILURE);
+        let state = server.node().await.expect("it runs").state().await;
+        assert_eq!(state.jobs.values().collect::<Vec<_>>(), applied);
+        server.stop().await.expect("stopped");
+    }
+}
+
+#[tokio::test]
 async fn commands_from_a_file_arrive_once_and_in_order_through_a_killed_leader() {
     let _guard = common::waiting_guard();
     let Some((site, mut nodes)) = start(3, service) else {

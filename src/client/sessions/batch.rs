@@ -73,14 +73,22 @@ impl Session {
     }
 
     /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
-    /// public for the `conveyor-raft` program, and is no part of the API.
+    /// public for tests, and is no part of the API.
     #[doc(hidden)]
     pub async fn propose_batch_of_bytes(
         &self,
         commands: Vec<Vec<u8>>,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
+        self.propose_encoded_batch(commands.into_iter().map(EncodedCommand::from_json).collect()).await
+    }
+
+    /// The commands must have the same encoding, which the call states once.
+    pub(crate) async fn propose_encoded_batch(
+        &self,
+        commands: Vec<EncodedCommand>,
+    ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
         let until = self.client.until();
-        let mut batch = Batch::new(commands.into_iter().map(EncodedCommand::from_json))?;
+        let mut batch = Batch::new(commands.into_iter())?;
         let reserved = self.reserve(batch.commands.len() as u64, until).await?;
 
         match self.send_batch(&mut batch, reserved.first, until).await {

@@ -11,6 +11,7 @@ use super::completions::{self, HelpCommand};
 use super::dev::{self, Calls, DevArgs};
 use super::invocation::Invocation;
 use super::propose::{self, SerdeProposeArgs};
+use super::serde_command::{Parse, SerdeCommand};
 use super::shared::SharedCommand;
 use super::{EXIT_CODES, help};
 use crate::server::ServerBuilder;
@@ -50,8 +51,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// to run if the given arguments are not the last ones of the process.
     pub fn all_commands(mut self, version: &str) -> Self {
         let version = format!("{version} (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
-        let is_serde_state = S::IS_SERDE_STATE;
-        self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, is_serde_state)));
+        let parse = S::IS_SERDE_STATE.then_some::<Parse<_>>(SerdeCommand::typed::<S>);
+        self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, parse)));
         self
     }
 }
@@ -73,9 +74,9 @@ struct Program {
     calls: Calls,
 }
 
-fn run(host: Host, mut args: Vec<OsString>, version: String, is_serde_state: bool) -> ExitCode {
+fn run(host: Host, mut args: Vec<OsString>, version: String, parse: Option<Parse<SerdeCommand>>) -> ExitCode {
     let is_router = host.is_router();
-    let calls = Calls { propose: is_serde_state || is_router, query: host.has_typed_queries && !is_router };
+    let calls = Calls { propose: parse.is_some() || is_router, query: host.has_typed_queries && !is_router };
     let program = Program { invocation: Invocation::of_process(&args), version, is_router, calls };
     set_own_command(program.invocation.for_help());
 
@@ -84,7 +85,7 @@ fn run(host: Host, mut args: Vec<OsString>, version: String, is_serde_state: boo
     }
     let command_line = help::grouped(program.command_line().bin_name(program.invocation.for_help()));
     match command_line.no_binary_name(true).try_get_matches_from(args) {
-        Ok(matches) => process::outside_runtime(move || process::run(&matches, program.execute(host, &matches))),
+        Ok(matches) => process::outside_runtime(move || process::run(&matches, program.execute(host, &matches, parse))),
         Err(error) => process::print_usage(&error),
     }
 }
@@ -115,9 +116,14 @@ impl Program {
             ))
     }
 
-    async fn execute(self, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
-        if let Some(("propose", matches)) = matches.subcommand().filter(|_| !self.is_router) {
-            return propose::run_for_serde_state(SerdeProposeArgs::from_arg_matches(matches)?).await;
+    async fn execute(
+        self,
+        host: Host,
+        matches: &ArgMatches,
+        parse: Option<Parse<SerdeCommand>>,
+    ) -> Result<(), Failure> {
+        if let (Some(("propose", matches)), Some(parse)) = (matches.subcommand(), parse) {
+            return propose::run_for_serde_state(SerdeProposeArgs::from_arg_matches(matches)?, parse).await;
         }
 
         let filter = process::LogArgs::from_arg_matches(matches)?.log;
