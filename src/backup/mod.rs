@@ -32,6 +32,8 @@ pub use id::{BackupId, BackupIdError};
 pub use job::{CancelOnDrop, Job};
 pub use listing::{Damaged, Listed, Listing};
 pub use restore::{RestoreError, Waiting, restored_directory};
+#[cfg(feature = "server")]
+pub(crate) use store::newest_of;
 pub use store::{BackupReader, BackupStore};
 #[cfg(feature = "server")]
 pub(crate) use take_up::replace_blank;

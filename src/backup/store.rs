@@ -77,10 +77,7 @@ impl BackupStore {
     /// If the directory cannot be read.
     pub fn list(&self) -> Result<Listing, BackupError> {
         let mut list = Listing::default();
-        for name in self.names()? {
-            let Some(Ok(id)) = name.strip_suffix(SUFFIX).map(str::parse::<BackupId>) else {
-                continue;
-            };
+        for id in self.ids()? {
             match self.open_file(&id) {
                 Ok((_, head, size)) => {
                     list.whole.push(Listed { id, size, info: head.info(), compression: head.body().compression })
@@ -226,6 +223,10 @@ impl BackupStore {
         Ok((file, head, metadata.len()))
     }
 
+    fn ids(&self) -> Result<Vec<BackupId>, BackupError> {
+        Ok(self.names()?.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
+    }
+
     fn names(&self) -> Result<Vec<String>, BackupError> {
         let entries = fs::read_dir(&self.dir).map_err(|error| self.fail(&self.dir, error))?;
         let mut names = Vec::new();
@@ -271,6 +272,37 @@ impl BackupStore {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => BackupError::Full { dir: self.dir.clone() },
             _ => BackupError::Io { path: path.to_owned(), source },
         }
+    }
+}
+
+/// The name of the newest backup of `cluster` in `dir`, which need not exist yet.
+///
+/// # Errors
+/// If the directory cannot be listed, or a file cannot be read that may be such a backup.
+#[cfg(feature = "server")]
+pub(crate) fn newest_of(dir: &Path, cluster: crate::types::ClusterId) -> io::Result<Option<String>> {
+    // A link that leads nowhere stands for a disk that is not mounted.
+    let is_dangling = |path: &Path| path.is_symlink() && !path.exists();
+    if !dir.try_exists()? && !dir.ancestors().any(is_dangling) {
+        return Ok(None);
+    }
+
+    let store = BackupStore::unprepared(dir.to_owned(), BackupLimits::default());
+    let mut own = Vec::new();
+    let mut unread = None;
+    for id in store.ids().map_err(io::Error::other)? {
+        match store.open_file(&id).map(|(_, head, _)| head.info()) {
+            Ok(info) if info.cluster == cluster => own.push((info.time_us, id)),
+            Ok(_) | Err(BackupError::NotFound(_) | BackupError::Damaged { .. }) => {}
+            // The store follows no link, so none is a backup.
+            Err(_) if store.path(&id, SUFFIX).is_symlink() => {}
+            Err(error) => unread = Some(error),
+        }
+    }
+
+    match own.into_iter().max() {
+        Some((_, id)) => Ok(Some(id.to_string())),
+        None => unread.map_or(Ok(None), |error| Err(io::Error::other(error))),
     }
 }
 

@@ -14,13 +14,11 @@ use std::path::{Path, PathBuf};
 
 use super::data_files::{Obstacle, is_node_file, is_snapshot, names_in, obstacle};
 use super::restore::{RestoreError, io_error, is_link, restored_directory};
-use crate::node::IN_MEMORY_FILE;
-use crate::node::footprint::STORE;
 use crate::node::recover::{RecoverError, aside, parent};
+use crate::node::start::abstention::has_run;
 use crate::node::start::founding::RECOVERED;
 use crate::snapshot::last_of;
 use crate::state_machine::StateMachine;
-use crate::types::ReplicaId;
 use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verified, verify};
 
 /// Marks a restored directory whose files have begun to move. The data directory is no longer as it was judged then.
@@ -128,7 +126,7 @@ fn waiting_restore(dir: &Path, owner: Option<LogIdentity>) -> Result<Option<Wait
         let real = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         blocked(format!("it cannot be read ({error}); run `chown -R` on {} for the node's user", real.display()))
     })?;
-    if !names.iter().any(|name| name == META_FILE) || has_run(dir, &names) {
+    if !names.iter().any(|name| name == META_FILE) || has_run(dir) {
         return Ok(None);
     }
 
@@ -160,12 +158,6 @@ fn waiting_restore(dir: &Path, owner: Option<LogIdentity>) -> Result<Option<Wait
     }
 }
 
-/// Whether a directory is that of a node, such as a rehearsal. A restore writes a snapshot, and no entry or vote.
-fn has_run(dir: &Path, names: &[String]) -> bool {
-    let is_used = |log: Verified| log.last != log.start || log.hard_state.voted_for != ReplicaId::default();
-    names.iter().any(|name| name == IN_MEMORY_FILE || name == STORE) || read_log(dir).is_ok_and(is_used)
-}
-
 fn foreign_entry<'a>(dir: &Path, names: &'a [String]) -> Option<&'a String> {
     names.iter().find(|name| !(is_node_file(name) || *name == BEGUN) || !dir.join(name).is_file())
 }
@@ -186,7 +178,7 @@ fn discard(dir: &Path) -> Result<(), RestoreError> {
     let (Ok(_lock), Ok(names)) = (lock(dir), names_in(dir)) else {
         return Ok(());
     };
-    if foreign_entry(dir, &names).is_some() || has_run(dir, &names) {
+    if foreign_entry(dir, &names).is_some() || has_run(dir) {
         return Ok(());
     }
 

@@ -4,14 +4,15 @@
 //! to every other first member and all of them are blank. It sends the entry to each, and campaigns only
 //! when **all** have stored it durably: with a mere majority, a founder whose directory was recreated
 //! could create a second cluster. The founder's incarnation identifies the cluster (its *genesis*).
+//!
+//! A blank node that has signs of an earlier cluster *abstains*: it withholds its consent, and says so in its hello.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::features::Versions;
-use super::interface::BootstrapMembers;
+use super::interface::{BootstrapMembers, PeerHello};
 use super::message::{Found, FoundReply, FoundStatus, Message};
-use super::peer::Peer;
 use super::{AdviceSubject, AppendSource, Configuration, EntrySummary, MemberInfo, Output, RaftCore, RaftRole};
 use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
 
@@ -29,11 +30,13 @@ pub(super) struct Bootstrap {
     stored: BTreeSet<ReplicaId>,
     /// Until then this blank node knows that it is a member, which waits for its first entries or snapshot.
     added_until: Micros,
+    /// Why this node takes part in no founding, as advice.
+    abstention: Option<String>,
 }
 
 impl Bootstrap {
     pub(super) fn new(members: BootstrapMembers) -> Self {
-        Self { members, stored: BTreeSet::new(), added_until: 0 }
+        Self { members, stored: BTreeSet::new(), added_until: 0, abstention: None }
     }
 }
 
@@ -41,6 +44,19 @@ impl RaftCore {
     /// Only entry 1 exists and no leader was elected: some members may not have the entry yet.
     pub(crate) fn bootstrap_is_incomplete(&self) -> bool {
         !self.is_blank() && self.log.last() == LogId::new(BOOTSTRAP_TERM, 1) && self.hard.term == BOOTSTRAP_TERM
+    }
+
+    /// Keeps this node out of every founding for this reason, or lets it take part.
+    pub(crate) fn set_abstention(&mut self, why: Option<String>) {
+        if why.is_none() {
+            self.last_advice.forget(AdviceSubject::LeftOut);
+        }
+        self.bootstrap.abstention = why;
+    }
+
+    /// Whether this node is blank, and takes part in no founding.
+    pub(crate) fn abstains(&self) -> bool {
+        self.is_blank() && self.bootstrap.abstention.is_some()
     }
 
     /// Whether this node is the founder and has work to do.
@@ -84,7 +100,7 @@ impl RaftCore {
     fn continue_bootstrap(&mut self, now: Micros, out: &mut Vec<Output>) {
         self.heartbeat_due = now + self.settings.heartbeat_interval;
         if self.is_blank() {
-            if !self.lacks_reserve {
+            if !self.lacks_reserve && !self.abstains() {
                 self.create_first_entry(now, out);
             }
         } else {
@@ -155,15 +171,29 @@ impl RaftCore {
         self.advise(AdviceSubject::Founding, text, out);
     }
 
-    /// A blank node whose peers belong to a cluster: most likely its directory was wiped.
+    /// Says why a blank node stays so. If its peers belong to a cluster, most likely its directory was wiped.
     pub(super) fn advise_if_left_out(&mut self, now: Micros, out: &mut Vec<Output>) {
-        let belongs = |peer: &&Peer| peer.control.is_some() && !peer.hello.blank;
-        let member = self.peers.values().find(belongs);
-        if self.is_blank()
-            && let Some(member) = member.and_then(|peer| peer.answered)
-        {
-            self.advise_left_out(now, member.node, out);
+        if !self.is_blank() || now < self.bootstrap.added_until {
+            return;
         }
+
+        if let Some(member) = self.connected_peer(|hello| !hello.blank) {
+            self.advise_left_out(now, member, out);
+        } else if let Some(why) = self.bootstrap.abstention.clone() {
+            self.advise(AdviceSubject::LeftOut, why, out);
+        } else if let Some(node) = self.connected_peer(|hello| hello.abstains) {
+            let text = format!(
+                "no cluster is founded, because node {node} may have a backup of this cluster. The status of that \
+                 node says how to restore it, and how to begin anew"
+            );
+            self.advise(AdviceSubject::LeftOut, text, out);
+        }
+    }
+
+    /// The first connected peer with such a hello.
+    fn connected_peer(&self, wanted: fn(&PeerHello) -> bool) -> Option<NodeId> {
+        let peer = self.peers.values().find(|peer| peer.control.is_some() && wanted(&peer.hello))?;
+        Some(peer.answered?.node)
     }
 
     /// A heartbeat has reached this blank node. A leader sends those only to its members.
@@ -206,6 +236,9 @@ impl RaftCore {
                 self.advise_left_out(now, node, out);
                 return None;
             }
+            if peer.hello.abstains {
+                return None;
+            }
             members.push(MemberInfo {
                 replica,
                 peer_address: peer.hello.peer_address.clone(),
@@ -235,6 +268,11 @@ impl RaftCore {
 
     /// Step 3, on the other members: store the entry, once.
     pub(super) fn on_found(&mut self, from: ReplicaId, found: Found, entries: EntrySummary, out: &mut Vec<Output>) {
+        // A founder of 0.1.13 asks nevertheless. A refusal would tell it to start again, but the abstention may end.
+        if self.abstains() {
+            return;
+        }
+
         let named = |configuration: &Configuration| configuration.is_voter(self.me) && configuration.is_voter(from);
         let first =
             entries.configurations.into_iter().find(|(index, configuration)| *index == 1 && named(configuration));

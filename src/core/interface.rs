@@ -72,6 +72,8 @@ pub struct BootstrapMembers {
 pub struct PeerHello {
     /// The peer holds no configuration.
     pub blank: bool,
+    /// The peer is blank and takes part in no founding.
+    pub abstains: bool,
     /// The peer's log is under repair.
     pub repairing: bool,
     /// The incarnation that created its cluster.

@@ -117,6 +117,8 @@ pub(crate) fn is_peer_address(address: &str) -> bool {
 pub struct LocalFacts {
     /// Whether it has no configuration yet.
     pub blank: bool,
+    /// Whether it is blank and takes part in no founding.
+    pub abstains: bool,
     /// Whether its log lost entries; it does not count towards majorities until it has them again.
     pub repairing: bool,
     /// Incarnation of the cluster's founder; none while blank.

@@ -54,6 +54,8 @@ pub(crate) enum Request {
     Query(NodeId, Forward),
     /// A member has named its peers to this blank node.
     Discovered(Vec<PeerAddress>),
+    /// Why this node takes part in no founding, or that it may. The reply is dropped once the node is a member.
+    Abstain { why: Option<String>, still_blank: mpsc::Sender<()> },
     /// Take a snapshot that covers everything up to here.
     Snapshot(LogIndex),
     /// A command of `due` was applied, so ask for the next.

@@ -323,7 +323,8 @@ impl RaftNetwork for RaftTransport {
         }
         let before = std::mem::replace(&mut *lock(&self.shared.facts), facts.clone());
         let moved = before.peer_address != facts.peer_address || before.client_endpoint != facts.client_endpoint;
-        if !moved {
+        let consents = before.abstains && facts.blank && !facts.abstains;
+        if !moved && !consents {
             return;
         }
         // Dialers learn facts from the acceptor's hello, so they have to dial again.

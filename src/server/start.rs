@@ -10,10 +10,11 @@ use super::failure::{Context, Failure};
 use super::host::Host;
 use super::logging;
 use super::{company, edge_options, preflight};
-use crate::backup::{Waiting, replace_blank};
+use crate::backup::{Waiting, newest_of, replace_blank};
 use crate::config::{Cluster, RaftConfig};
 use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeOptions, Role};
 use crate::node::handle::store::ReleaseStore;
+use crate::node::start::abstention::Backups;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{AnyNode, NodeBuilder, RaftNode};
 use crate::quic::Credentials;
@@ -105,6 +106,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     // After the host's changes, which may replace all options of the log.
     builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
     builder.is_start_logged = true;
+    builder.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
     let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
     let replica = open(host, config, owner).await?;
     let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;

@@ -19,6 +19,8 @@ const FLAG_BLANK: u8 = 1;
 const FLAG_REPAIRING: u8 = 2;
 const EXTENSION_LZ4: u8 = 1;
 const EXTENSION_FORWARD_BATCHES: u8 = 2;
+/// It is among the extensions, because 0.1.13 refuses a hello with an unknown flag.
+const ABSTAINS: u8 = 4;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -128,6 +130,10 @@ impl Hello {
             return Err(HelloError::Reserved);
         }
 
+        let peer_address = take_text(&mut tail)?;
+        let client_endpoint = take_text(&mut tail)?;
+        let bits = tail.first().copied().unwrap_or(0);
+
         Ok(Self {
             proto_min: raw.proto_min.get(),
             proto_max: raw.proto_max.get(),
@@ -146,18 +152,19 @@ impl Hello {
             election_min_ms: raw.election_min_ms.get(),
             facts: LocalFacts {
                 blank: raw.flags & FLAG_BLANK != 0,
+                abstains: bits & ABSTAINS != 0,
                 repairing: raw.flags & FLAG_REPAIRING != 0,
                 genesis: Incarnation(raw.genesis),
                 knows_level: raw.feature_supported.get(),
                 needs_level: raw.feature_required.get(),
                 meta_seq: raw.meta_seq.get(),
-                peer_address: take_text(&mut tail)?,
-                client_endpoint: take_text(&mut tail)?,
+                peer_address,
+                client_endpoint,
             },
-            extensions: tail.first().map_or_else(Extensions::default, |bits| Extensions {
+            extensions: Extensions {
                 lz4: bits & EXTENSION_LZ4 != 0,
                 forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
-            }),
+            },
         })
     }
 
@@ -168,7 +175,8 @@ impl Hello {
             if addresses_fit(facts) { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
         let len = size_of::<Raw>() + 4 + peer.len() + client.len();
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
-            | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES);
+            | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES)
+            | (u8::from(facts.abstains) * ABSTAINS);
         let extensions = (bits != 0 && extensions_fit(facts)).then_some(bits);
         let len = len + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };

@@ -172,11 +172,15 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_although_its_backup_directory_fails() {
+async fn a_member_starts_although_its_backup_directory_fails() {
     let _guard = common::waiting_guard();
-    let share = tempfile::tempdir().expect("a directory");
-    fs::write(share.path().join("backups"), "in its place").expect("written");
-    let mut node = Node::start(Some(share.path())).await;
+    let mut node = Node::start(None).await;
+    node.running.terminate();
+    fs::remove_dir_all(&node.dir).expect("removed");
+    fs::write(&node.dir, "in its place").expect("written");
+    node.running = node.site.start(1);
+    node.caller = Caller::new(&node.site);
+    node.caller.leader().await;
     node.fails("Not a directory").await;
     node.refuses_calls("Not a directory");
     fs::remove_file(&node.dir).expect("removed");

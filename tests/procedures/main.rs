@@ -16,6 +16,7 @@ mod exit_codes;
 #[cfg(feature = "testing")]
 mod large_commands;
 mod large_state;
+mod lost_directories;
 mod lost_quorum;
 mod members;
 mod one_address;

@@ -210,3 +210,27 @@ fn a_removed_backup_stays_whole_where_it_is_mounted() {
         assert_eq!(fstat(mounted).expect("its length").st_size as u64, LEN);
     }
 }
+
+#[cfg(feature = "server")]
+#[test]
+fn the_search_for_a_cluster_finds_its_newest_backup_and_fails_only_if_it_may_have_missed_one() {
+    use std::os::unix::fs::symlink;
+
+    let (dir, store) = store();
+    let newest = |dir: &Path, cluster| newest_of(dir, crate::types::ClusterId([cluster; 16])).map_err(drop);
+    for (name, index) in [("a", 2), ("unconfirmed-b", 3), ("c", 1)] {
+        let state = Box::new(Bytes(vec![1]));
+        store.create(&id(name), state, Compression::None, &job(), |_| Ok(info(index))).expect("made");
+    }
+    let torn = store.dir().join("torn.snapshot");
+    fs::write(&torn, "damaged").expect("written");
+    symlink("a.snapshot", store.dir().join("latest.snapshot")).expect("linked");
+    symlink("unmounted", dir.path().join("share")).expect("linked");
+
+    assert_eq!(newest(store.dir(), 7), Ok(Some("unconfirmed-b".to_owned())));
+    assert_eq!(newest(store.dir(), 8), Ok(None));
+    assert_eq!(newest(&dir.path().join("not/made/yet"), 7), Ok(None));
+    for unlisted in [torn, dir.path().join("share"), dir.path().join("share/backups")] {
+        assert_eq!(newest(&unlisted, 7), Err(()), "{unlisted:?}");
+    }
+}

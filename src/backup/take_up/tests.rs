@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::node::IN_MEMORY_FILE;
 use crate::node::recover::{NewCluster, SavedState};
 use crate::quic::certs::{self, GeneratedCerts};
-use crate::types::{ClusterId, LogId};
+use crate::types::{ClusterId, LogId, ReplicaId};
 use crate::wal::LogOptions;
 use crate::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
 

@@ -124,6 +124,49 @@ fn a_listed_peer_that_is_not_blank_ends_the_attempt() {
 }
 
 #[test]
+fn a_founder_writes_nothing_while_it_or_a_listed_peer_abstains() {
+    let waits = |one: &mut Script| {
+        (0..10).for_each(|_| one.time_out());
+        one.now += 2 * T_MAX;
+        one.time_out();
+        one.core.is_blank() && one.writes().is_empty() && advised(one)
+    };
+
+    let mut alone = blank_with(1, Vec::new(), true);
+    alone.core.set_abstention(Some("it has a backup".to_owned()));
+    assert!(waits(&mut alone));
+    alone.core.set_abstention(None);
+    alone.now += HEARTBEAT;
+    alone.time_out();
+    assert!(!alone.core.is_blank());
+
+    let mut one = blank(1);
+    greet(&mut one, replica(2), true);
+    let hello = PeerHello { blank: true, abstains: true, ..PeerHello::default() };
+    one.feed(Input::PeerUp { peer: replica(3), class: Class::Control, epoch: 6, hello });
+    assert!(waits(&mut one));
+    greet(&mut one, replica(3), true);
+    assert!(!one.core.is_blank());
+}
+
+#[test]
+fn a_node_that_abstains_stores_no_first_entry() {
+    let mut two = blank(2);
+    let offer = |two: &mut Script| {
+        let found = Message::Found(Found { term: 1, founder: incarnation(1, 1) });
+        let entries = EntrySummary { configurations: vec![(1, voters(3))], ..summary(1, &[1]) };
+        two.tell_with(replica(1), found, entries);
+    };
+
+    two.core.set_abstention(Some("it has a backup".to_owned()));
+    offer(&mut two);
+    assert!(two.core.is_blank() && two.out.is_empty());
+    two.core.set_abstention(None);
+    offer(&mut two);
+    assert!(!two.core.is_blank());
+}
+
+#[test]
 fn a_peer_that_left_again_is_not_here() {
     let mut one = blank(1);
     greet(&mut one, replica(2), true);

@@ -1,6 +1,6 @@
 //! Events of the core, requests of callers, and the published status.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use super::{Cause, DUE_INTERVAL, Driver, Now, STATUS_INTERVAL};
 use crate::core::{ChangeError, Event, Input, RaftRole};
@@ -100,6 +100,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Request::AwaitImport(node, waiter) => self.transfer.import_waiters.push((node, waiter)),
             Request::Finalize(target) => self.finalize_upgrade(now, target),
             Request::Discovered(peers) => self.discovered(peers),
+            Request::Abstain { why, still_blank } => self.abstain(why, &still_blank),
             Request::Transfer { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
                 match self.context.stopped_at() {
@@ -111,6 +112,20 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     self.request_rebuild();
                 }
             }
+        }
+    }
+
+    fn abstain(&mut self, why: Option<String>, still_blank: &mpsc::Sender<()>) {
+        if !self.core.is_blank() {
+            return;
+        }
+
+        let _ = still_blank.send(());
+        let has_ended = self.core.abstains() && why.is_none();
+        self.core.set_abstention(why);
+        if has_ended {
+            self.context.advise(Check::Core, None);
+            self.announce_facts();
         }
     }
 

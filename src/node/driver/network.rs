@@ -123,6 +123,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
                 let hello = PeerHello {
                     blank: stated.blank,
+                    abstains: stated.abstains,
                     repairing: stated.repairing,
                     genesis: stated.genesis,
                     knows_level: stated.knows_level,
@@ -238,6 +239,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn announce_facts(&mut self) {
         self.local_facts.repairing = self.core.announces_repair();
         self.local_facts.blank = self.core.is_blank() && !self.local_facts.repairing;
+        self.local_facts.abstains = self.core.abstains();
         self.local_facts.genesis = self.core.genesis();
         self.local_facts.knows_level = self.core.packed_support();
         self.local_facts.needs_level = self.core.feature_level();

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use super::abstention::{self, Backups};
 use super::foreign_files::warn_of_foreign_files;
 use super::founding::{check_start, raise_term};
 use super::lines::{log_opened, log_start};
@@ -75,6 +76,8 @@ pub struct NodeBuilder {
     pub(crate) advanced_us: u64,
     /// A server logs the first line itself, since it opens the store before it starts the node.
     pub(crate) is_start_logged: bool,
+    /// Where a blank node looks for backups of its cluster before it takes part in a founding.
+    pub(crate) backups: Option<Backups>,
 }
 
 impl NodeBuilder {
@@ -425,6 +428,7 @@ impl RaftNode<DefaultStateMachine> {
             #[cfg(feature = "testing")]
             advanced_us: 0,
             is_start_logged: false,
+            backups: None,
         }
     }
 }
@@ -459,6 +463,9 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
     let restored = restore_replica(&log, replica.state(), identity, support.pack());
     let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     log_opened(config.node_id, &log, &restored);
+    if restored.is_blank() {
+        restored.abstention = abstention::reason(&cluster, builder.backups.clone(), &inbox)?;
+    }
 
     let me = ReplicaId::new(config.node_id, log.incarnation());
     advertise_listed(&mut cluster, me, stored_members(&restored));
@@ -568,7 +575,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     let is_intact = log.repairing().is_none();
     context.began_empty = is_intact && log.last().index == 0;
     context.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !context.began_empty);
-    context.may_found.send_replace(context.began_empty && !cluster.joins);
+    context.may_found.send_replace(context.began_empty && !cluster.joins && !facts.abstains);
     let context = Arc::new(context);
 
     let (jobs, queue) = mpsc::channel();

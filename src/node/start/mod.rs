@@ -1,5 +1,6 @@
 //! Starting a node: its options, the state in its directory, and its threads.
 
+pub(crate) mod abstention;
 pub(crate) mod builder;
 pub(crate) mod foreign_files;
 pub(crate) mod founding;

@@ -31,6 +31,8 @@ pub(crate) struct Restored {
     pub(crate) applied: (LogId, Micros),
     /// What this node supports, as in its hello.
     knows_level: u32,
+    /// Why this blank node takes part in no founding.
+    pub(super) abstention: Option<String>,
 }
 
 /// Restores `state`, which is new, from the newest snapshot that the log continues, or from its store. `knows_level`:
@@ -65,6 +67,7 @@ pub(crate) fn restore_replica<M: Medium>(
         commit: log.commit(),
         applied: (head.last, head.time_us),
         knows_level,
+        abstention: None,
     })
 }
 
@@ -193,6 +196,7 @@ impl Restored {
     pub(crate) fn core(&self, me: ReplicaId, settings: Settings, founding: BootstrapMembers, now: Micros) -> RaftCore {
         let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
         core.set_features((FEATURES.0, self.knows_level));
+        core.set_abstention(self.abstention.clone());
         core.recover_commit(self.commit);
         if self.stored.is_none() {
             core.step(now, Input::Snapshot(SnapshotInput::Stored(None)), &mut Vec::new());
@@ -200,10 +204,16 @@ impl Restored {
         core
     }
 
+    /// Whether the replica has never belonged to a cluster.
+    pub(super) fn is_blank(&self) -> bool {
+        self.recovered.configurations.is_empty() && self.recovered.repairing.is_none()
+    }
+
     /// The facts for the first hello to the peers.
     pub(crate) fn facts(&self, meta_seq: u64, at: String, client_endpoint: String) -> LocalFacts {
         LocalFacts {
-            blank: self.recovered.configurations.is_empty() && self.recovered.repairing.is_none(),
+            blank: self.is_blank(),
+            abstains: self.abstention.is_some(),
             repairing: self.recovered.repairing.is_some(),
             genesis: self.recovered.genesis,
             knows_level: self.knows_level,

@@ -527,6 +527,7 @@ pub(super) fn hello() -> Hello {
         extensions: Extensions::default(),
         facts: LocalFacts {
             blank: true,
+            abstains: false,
             repairing: true,
             genesis: id(18),
             knows_level: 4,
@@ -567,7 +568,7 @@ fn hello_is_pinned_and_comes_back() {
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"\xfcsomething new");
+    bytes.extend_from_slice(b"\xf8something new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
@@ -582,6 +583,15 @@ fn extensions_follow_the_addresses() {
         assert_eq!(bytes[10..], [&hello().encode()[10..], &[bits]].concat());
         assert_eq!(Hello::decode(&bytes), Ok(extended));
     }
+}
+
+#[test]
+fn a_node_that_abstains_says_so_where_earlier_releases_ignore_it() {
+    let mut abstaining = hello();
+    abstaining.facts.abstains = true;
+    let bytes = abstaining.encode();
+    assert_eq!(bytes[10..], [&hello().encode()[10..], &[4]].concat());
+    assert_eq!(Hello::decode(&bytes), Ok(abstaining));
 }
 
 #[test]
