@@ -6,6 +6,7 @@
 //! A backup holds the state and the id of its cluster, but no log, members or sessions. Restoring it
 //! creates a new cluster, so that two histories never meet.
 
+#[cfg(feature = "grpc")]
 mod automatic;
 mod compression;
 mod data_files;
@@ -24,7 +25,10 @@ mod uploads;
 mod verify;
 mod write;
 
-pub use automatic::{Automatic, Due, outdated};
+#[cfg(feature = "grpc")]
+pub use automatic::Automatic;
+#[cfg(feature = "grpc")]
+pub(crate) use automatic::Series;
 pub use compression::{BackupLimits, Compression};
 pub use error::BackupError;
 pub use format::{BackupInfo, FORMAT_VERSION};

@@ -69,12 +69,16 @@ async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it()
     until("too large", || figure(&recorder, FAILURES) == Some(1)).await;
     edge.shutdown().await;
 
-    let status = one.node.status();
-    let name = Automatic::name(status.applied_index, status.log_time_us).expect("a name");
-    let path = one.dir.path().join(format!("backups/{name}.snapshot"));
+    // Only a backup shows the name that this state gets.
+    let edge = hourly(&one, |_| {}).await;
+    until("a backup", || figure(&recorder, DUE) == Some(0)).await;
+    edge.shutdown().await;
+    let path = one.dir.path().join("backups").join(&one.backups()[0]);
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
     fs::write(&path, "damaged").expect("written");
     let edge = hourly(&one, |_| {}).await;
-    until("its name is taken", || figure(&recorder, FAILURES) == Some(2)).await;
+    until("its name is taken", || figure(&recorder, FAILURES) == Some(1)).await;
     edge.shutdown().await;
     assert_eq!(figure(&recorder, LAST_SUCCESS), None);
 
@@ -82,7 +86,7 @@ async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it()
     let both = [hourly(&one, |_| {}).await, hourly(&one, |_| {}).await];
     until("a backup", || figure(&recorder, LAST_SUCCESS).is_some()).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert_eq!(figure(&recorder, FAILURES), Some(2));
+    assert_eq!(figure(&recorder, FAILURES), Some(1));
     for edge in both {
         edge.shutdown().await;
     }

@@ -18,7 +18,6 @@ use crate::support::metrics::{assert_all_have_help, get, scraped, until, value};
 const FAILURES: &str = "conveyor_raft_backup_failures_total{node=\"1\"}";
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds{node=\"1\"}";
 const ADVICE: &str = "see that the directory of [backup] is there, can be written and has room";
-const BLOCKED: &str = "move the old automatic backups away";
 
 fn files(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("the directory");
@@ -204,39 +203,58 @@ async fn a_node_starts_although_its_backup_directory_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_of_an_earlier_cluster_of_the_same_name_are_reported_and_kept() {
+async fn a_second_restore_under_one_name_makes_backups_and_deletes_none_of_the_first() {
     let _guard = common::waiting_guard();
-    let mut node = Node::start(None).await;
-    for _ in 0..20 {
-        node.goes_on().await;
+    let mut origin = Node::start(None).await;
+    let mut to_restore = Vec::new();
+    for commands in [0, 20] {
+        for _ in 0..commands {
+            origin.goes_on().await;
+        }
+        let index = origin.goes_on().await;
+        wait_for_backup(&origin.dir, index);
+        let newest = origin.files().into_iter().filter(|name| name.ends_with(".snapshot")).max();
+        to_restore.push(origin.dir.join(newest.expect("a backup")).display().to_string());
     }
-    node.is_well().await;
-    let old = BTreeSet::from_iter(node.files());
+    origin.running.terminate();
 
-    node.running.terminate();
-    fs::remove_dir_all(node.site.path("data-1")).expect("removed");
-    node.running = node.site.start(1);
-    let errors = |count| {
-        let has_enough = |log: &String| log.matches(BLOCKED).count() >= count;
-        until("an error", || Some(node.site.log(1)).filter(has_enough))
+    let site = Site::new(1);
+    let dir = origin.dir;
+    site.add_settings(1, &format!("[backup]\ndir = {dir:?}\nevery_s = 1\nkeep = 1\n"));
+    let [config, certs] = [site.config(1), site.path("certs")].map(|path| path.display().to_string());
+    let endpoint = site.endpoint(1);
+    let succeeds = |args: &[&str]| {
+        let output = processes::run(args);
+        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
     };
-    let log = errors(1);
-    assert!(log.lines().any(|line| line.contains("ERROR") && line.contains(BLOCKED)), "{log}");
-    // The alert fires only if the time stays while the clock goes on.
-    let due = until("a backup is due", || node.figure(DUE).filter(|due| *due > 0.0));
-    errors(3);
-    assert_eq!(node.figure(DUE), Some(due));
-    assert_eq!(BTreeSet::from_iter(node.files()), old);
+    let backup = |args: &str| {
+        let words = ["backup"].into_iter().chain(args.split(' ')).chain(["-e", &endpoint, "--certs", &certs]);
+        succeeds(&Vec::from_iter(words));
+    };
+    let whole = || BTreeSet::from_iter(files(&dir).into_iter().filter(|name| name.ends_with(".snapshot")));
 
-    for name in old {
-        fs::rename(node.dir.join(&name), node.site.path(&name)).expect("moved");
+    for (file, name) in to_restore.iter().zip(["unconfirmed-last", "last"]) {
+        let old = whole();
+        succeeds(&["backup", "restore", file, "--config", &config]);
+        let running = site.start(1);
+        let mut caller = Caller::new(&site);
+        let first = until("a backup", || whole().difference(&old).next().cloned());
+        while let Fate::Unknown = caller.propose(RouterCommand::Noop).await {}
+        until("it is rotated away", || (!whole().contains(&first)).then_some(()));
+
+        backup(&format!("create {name}"));
+        // At the second time, `cleanup` would find older backups with its own cluster id.
+        if name != "last" {
+            backup("cleanup --keep 1");
+        }
+        assert!(whole().is_superset(&old), "{old:?} {:?}", whole());
+        running.terminate();
+        fs::remove_dir_all(site.path("data-1")).expect("removed");
     }
-    node.caller = Caller::new(&node.site);
-    node.is_well().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lags_behind_a_shared_directory_blames_no_earlier_cluster() {
+async fn a_member_that_lags_behind_a_shared_directory_makes_no_backup_of_its_old_state() {
     let _guard = common::waiting_guard();
     let site = Site::new(3);
     let port = scraped(&site, 1);
@@ -245,10 +263,11 @@ async fn a_member_that_lags_behind_a_shared_directory_blames_no_earlier_cluster(
     }
     let [lagging, second, third] = [1, 2, 3].map(|node| site.start(node));
     let due = || value(&get(port, "GET /metrics")?.1, DUE);
-    until("a backup", || due().filter(|due| *due == 0.0));
+    let mut caller = Caller::new(&site);
+    caller.leader().await;
+    wait_for_backup(&site.path("backups"), 1);
     lagging.terminate();
 
-    let mut caller = Caller::new(&site);
     let index = loop {
         if let Fate::Applied(response) = caller.propose(RouterCommand::Noop).await {
             break response.index;
@@ -262,5 +281,5 @@ async fn a_member_that_lags_behind_a_shared_directory_blames_no_earlier_cluster(
     until("a read has failed", || due().filter(|due| *due > 0.0));
     let _second = site.start(2);
     until("it has caught up", || due().filter(|due| *due == 0.0));
-    assert!(!site.log(1).contains(BLOCKED), "{}", site.log(1));
+    assert!(!site.log(1).contains("snapshot=unconfirmed-"), "{}", site.log(1));
 }

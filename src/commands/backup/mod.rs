@@ -110,7 +110,8 @@ enum BackupCommand {
     },
     /// Delete all but the newest backups of a node, by the log time of their state.
     ///
-    /// Unconfirmed backups are counted separately, so they displace no confirmed one.
+    /// Backups with another cluster id stay. Unconfirmed backups are counted separately, so they displace no confirmed
+    /// one.
     #[command(after_help = "Example:\n  \
         conveyor-raft backup cleanup --keep 24 --dry-run --endpoint https://10.0.0.2:50051 --certs certs")]
     Cleanup {
@@ -165,11 +166,11 @@ pub(crate) async fn run(host: &Host, args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-async fn open(args: ClientArgs) -> Result<(Client, BackupClient<Channel>), Failure> {
+async fn open(args: ClientArgs) -> Result<(Client, Channel), Failure> {
     let client = Client::new(args)?;
-    let backup = BackupClient::new(nodes::first_usable(&client).await?);
+    let node = nodes::first_usable(&client).await?;
     warn_of_balancers(&client).await;
-    Ok((client, backup))
+    Ok((client, node))
 }
 
 async fn backups(backup: &mut BackupClient<Channel>) -> Result<ListSnapshotsResponse, Failure> {
@@ -198,8 +199,8 @@ fn show_count(records: &str, number: u64) {
 }
 
 async fn list(args: ClientArgs) -> Result<(), Failure> {
-    let (client, mut backup) = open(args).await?;
-    let list = backups(&mut backup).await?;
+    let (client, node) = open(args).await?;
+    let list = backups(&mut BackupClient::new(node)).await?;
 
     if client.json {
         for snapshot in &list.snapshots {
@@ -299,19 +300,22 @@ fn print_deleted(client: &Client, id: &str, deleted: bool) {
 }
 
 async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Result<(), Failure> {
-    let (client, mut backup) = open(args).await?;
-    let mut confirmed = Vec::new();
-    let mut unconfirmed = Vec::new();
-    for one in backups(&mut backup).await?.snapshots {
-        let matches = one.snapshot_id.starts_with(prefix);
-        match one.snapshot_id.strip_prefix(BackupId::UNCONFIRMED) {
-            Some(name) if matches || name.starts_with(prefix) => unconfirmed.push(one),
-            None if matches => confirmed.push(one),
-            _ => {}
-        }
+    let (client, node) = open(args).await?;
+    let mut backup = BackupClient::new(node.clone());
+    let mut all = backups(&mut backup).await?.snapshots;
+    let cluster = client.status(node).await?.cluster_id;
+
+    all.retain(|SnapshotMetadata { snapshot_id: name, .. }| {
+        name.starts_with(prefix)
+            || name.strip_prefix(BackupId::UNCONFIRMED).is_some_and(|rest| rest.starts_with(prefix))
+    });
+    let (own, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.cluster_id == cluster);
+    if !others.is_empty() {
+        note!("note: backups of other clusters stay ({}); `backup delete NAME` deletes one", others.len());
     }
 
-    let there = confirmed.len() + unconfirmed.len();
+    let there = own.len();
+    let (unconfirmed, confirmed) = own.into_iter().partition(|one| one.snapshot_id.starts_with(BackupId::UNCONFIRMED));
     let old = [outdated(confirmed, keep), outdated(unconfirmed, keep)].concat();
     if old.is_empty() {
         note!("nothing to delete: the node has {there} of these backups");
@@ -328,8 +332,8 @@ async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Re
     Ok(())
 }
 
-/// All but the newest `keep` backups, oldest first. Sorted by log time, since the indexes of a restored cluster start
-/// below those of later backups of the old one.
+/// All but the newest `keep` backups, oldest first. Sorted by log time, since the indexes of two foundings of a cluster
+/// say nothing about their order.
 fn outdated(mut all: Vec<SnapshotMetadata>, keep: u64) -> Vec<String> {
     all.sort_by_cached_key(|one| (one.timestamp, one.commit_index, one.snapshot_id.clone()));
     let old = all.len().saturating_sub(keep as usize);

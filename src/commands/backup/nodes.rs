@@ -42,7 +42,7 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
                     if nth > 0 {
                         note!("note: the backup is at {endpoint}");
                     }
-                    delete_replaced(client, &made).await;
+                    delete_replaced(client, node, &made).await;
                     return Ok(made);
                 }
                 Ok(None) => {}
@@ -137,20 +137,27 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
     )))
 }
 
-/// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
-/// directory, unless its release is 0.1.4 or earlier.
-async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
-    // A search behind a balancer would slow every `create`. A backup that it misses is older, so
-    // `fetch` passes over it.
+/// Deletes the unconfirmed backups of this name whose commands `made` holds too. The `node` that has made it
+/// has done so in its own directory.
+async fn delete_replaced(client: &Client, node: Channel, made: &SnapshotMetadata) {
+    // A search behind a balancer would slow every `create`. A backup that it misses does no harm.
     let connections = client
         .endpoints()
         .iter()
         .map(|endpoint| async move { Some((endpoint.as_str(), client.channel(endpoint).await.ok()?)) });
     let nodes = join_all(connections).await.into_iter().flatten().collect();
     let search = backups_at(client, nodes, &[&unconfirmed_name(&made.snapshot_id)]).await;
+    if search.found.is_empty() {
+        return;
+    }
 
+    // A backup from before the start of the log may be of an earlier cluster with this id.
+    let Ok(status) = client.status(node).await else {
+        return;
+    };
+    let replaced = status.log_start_index..=made.commit_index;
     for mut old in search.found {
-        if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
+        if old.backup.cluster_id != made.cluster_id || !replaced.contains(&old.backup.commit_index) {
             continue;
         }
         let name = &old.backup.snapshot_id;

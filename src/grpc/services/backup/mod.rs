@@ -27,7 +27,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::{
     Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression, FORMAT_VERSION, Job, Listed,
-    Waiting,
+    Series, Waiting,
 };
 use crate::core::Versions;
 use crate::error::ReadError;
@@ -41,7 +41,7 @@ use crate::proto::{
     RestoreSnapshotResponse, SnapshotChunk, SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
 use crate::released::DefaultStateMachine;
-use crate::types::ReplicaId;
+use crate::types::{LogIndex, ReplicaId};
 
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::server::audit::{Audit, Origin};
@@ -185,7 +185,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     /// any node, which continues to serve. If the future is dropped, nothing is left behind.
     ///
     /// A name that starts with [`BackupId::UNCONFIRMED`] needs no quorum. That backup has what this node has applied.
-    /// A later backup of this cluster whose name lacks only that prefix replaces it.
+    /// A later backup of this cluster whose name lacks only that prefix replaces it, while the log still has its entry.
     ///
     /// # Errors
     /// If a quorum does not confirm the state within 5 s, the node has stopped, the name is taken, or disk space or
@@ -266,7 +266,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         let feature_level = Versions { level, machine }.pack();
         let disk = self.disk();
         let empty = Arc::clone(&self.empty);
-        let cluster = disk.cluster;
+        let cluster = disk.series.cluster;
+        let log_start = self.node.status().log_start.index;
         let applied = cut.id;
         let time_us = cut.time_us;
         let digest = cut.digest;
@@ -306,7 +307,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 let lacks_space = matches!(error, BackupError::Full { .. });
                 disk.explain(explain(&error), &job, trigger, lacks_space)
             })?;
-            remove_replaced(&disk.store, &made);
+            remove_replaced(&disk.store, &made, log_start);
             Ok(made)
         };
 
@@ -322,7 +323,11 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     fn disk(&self) -> Disk {
-        Disk { store: self.store.clone(), cluster: self.node.status().cluster, log: self.node.footprint() }
+        Disk { store: self.store.clone(), series: self.series(), log: self.node.footprint() }
+    }
+
+    fn series(&self) -> Series {
+        Series { cluster: self.node.status().cluster, founding: self.node.founding() }
     }
 
     /// A job for a call, if there is a permit.
@@ -379,12 +384,13 @@ fn read_back(scratch: &mut AnyReplica, written: &mut dyn io::Read, digest: u128)
     }
 }
 
-/// Deletes the unconfirmed backup of the same name, if the one that was `made` holds all its commands.
-fn remove_replaced(store: &BackupStore, made: &Listed) {
+/// Deletes the unconfirmed backup of the same name, if the one that was `made` holds all its commands. One from
+/// before the start of the log may be of an earlier cluster with this id, above which a restored one begins.
+fn remove_replaced(store: &BackupStore, made: &Listed, log_start: LogIndex) {
     let is_replaced = |old: &Listed| {
         old.id.as_str().strip_prefix(BackupId::UNCONFIRMED) == Some(made.id.as_str())
             && old.info.cluster == made.info.cluster
-            && old.info.applied.index <= made.info.applied.index
+            && (log_start..=made.info.applied.index).contains(&old.info.applied.index)
     };
     if let Some(Listed { id, .. }) = store.list().unwrap_or_default().whole.into_iter().find(is_replaced) {
         match store.delete(&id) {

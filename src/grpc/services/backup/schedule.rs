@@ -6,23 +6,20 @@ use std::time::{Duration, Instant, SystemTime};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tonic::{Code, Status};
 
-use crate::backup::{Automatic, BackupId, Compression, Listed};
+use crate::backup::{Automatic, Compression};
 use crate::grpc::details::detail;
 use crate::proto::BackupFailed;
 use crate::snapshot::CopyAttempts;
-use crate::types::{Backoff, Micros};
+use crate::types::Micros;
 
 use super::attempt::Attempt;
 use super::errors::internal;
-use super::names::parse_id;
 use super::{BackupServiceImpl, Trigger, blocking};
 
 /// Longest interval between two checks whether a backup is due.
 const LOOK: Duration = Duration::from_secs(10);
 /// Shortest interval; also the delay of the first check after the start.
 const REST: Duration = Duration::from_millis(200);
-/// Longest interval between two errors about a backup that is ahead of the cluster.
-const LONGEST_SILENCE: Duration = Duration::from_secs(3600);
 const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds";
 /// 0 while the state is confirmed not to have changed since the last backup.
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
@@ -35,32 +32,6 @@ struct Remembered {
     since: Option<SystemTime>,
     /// When this node last made a confirmed one.
     made: Option<Instant>,
-    /// Set while a backup is known to be ahead of the cluster.
-    blocked: Option<Reminders>,
-}
-
-/// Repeats an error at growing intervals.
-struct Reminders {
-    pauses: Backoff,
-    given: u32,
-    next: Instant,
-}
-
-impl Reminders {
-    fn new(first_pause: Duration, now: Instant) -> Self {
-        Self { pauses: Backoff::between(first_pause, LONGEST_SILENCE), given: 0, next: now }
-    }
-
-    /// Whether the error is to be logged now. If so, the next pause begins.
-    fn take_due(&mut self, now: Instant) -> bool {
-        if now < self.next {
-            return false;
-        }
-
-        self.next = now + self.pauses.duration(self.given);
-        self.given = self.given.saturating_add(1);
-        true
-    }
 }
 
 /// Spaces out attempts that fail after the state has begun to write itself, since each costs up to a whole copy.
@@ -172,7 +143,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     async fn make_if_due(
         &self,
         automatic: Automatic,
-        Remembered { since, made, blocked }: &mut Remembered,
+        Remembered { since, made }: &mut Remembered,
         retries: &mut Retries,
     ) -> Result<Option<Duration>, Status> {
         let index = self.node.applied_index();
@@ -181,9 +152,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let looked = blocking(move || {
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
             disk.relieve_log();
-            let newest = Automatic::newest_in(&disk.store, disk.cluster)?;
-            let due = automatic.due_after(newest.as_ref(), &disk.store, index, now)?;
-            Ok((newest, due, disk.free()))
+            Ok((automatic.due(&disk.store, disk.series, index, now)?, disk.free()))
         });
 
         let looked = match self.preparation.finished().await {
@@ -191,7 +160,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             Err(status) => Err(status),
         };
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
-        let (listed, mut due, free) = looked.inspect_err(|_| mark_due())?;
+        let (mut due, free) = looked.inspect_err(|_| mark_due())?;
         retries.free = free;
 
         // A file server whose clock is far ahead would make each backup due as soon as the last one is written.
@@ -203,23 +172,13 @@ impl<S: 'static> BackupServiceImpl<S> {
             self.set_timestamp(LAST_SUCCESS, newest);
         }
 
-        // The state of a node that is cut off only seems unchanged, and a node that lags is behind the backups of a
-        // member that shares the directory. A read after the listing rules out both.
+        // The state of a node that is cut off only seems unchanged.
         let is_old =
             due.newest.is_some_and(|newest| now.duration_since(newest).is_ok_and(|age| age >= automatic.every));
-        let seems_idle = is_old && due.next.is_none();
-        let ahead = listed.filter(|backup| backup.info.applied.index > index);
-        let is_confirmed = (seems_idle || ahead.is_some()) && self.confirm(None).await.is_ok();
-        match ahead.filter(|backup| backup.info.applied.index > self.node.applied_index()) {
-            Some(backup) if is_confirmed => self.report_blocked(&backup, automatic, blocked),
-            // A failed read neither raises the alarm nor ends it.
-            Some(_) => {}
-            None => *blocked = None,
-        }
-
+        let is_in_doubt = is_old && due.next.is_none() && self.confirm(None).await.is_err();
         match (due.newest, due.next) {
             (None, Some(_)) => mark_due(),
-            _ if blocked.is_some() || seems_idle && !is_confirmed => mark_due(),
+            _ if is_in_doubt => mark_due(),
             (_, next) => {
                 *since = None;
                 self.set_timestamp(DUE, next.unwrap_or(SystemTime::UNIX_EPOCH));
@@ -240,45 +199,23 @@ impl<S: 'static> BackupServiceImpl<S> {
         }
     }
 
-    /// Says that no backup is made until the index passes that of `ahead`. Making one would begin to rotate away the
-    /// files of the earlier cluster, which may be all that is left of its data.
-    fn report_blocked(&self, ahead: &Listed, automatic: Automatic, reminders: &mut Option<Reminders>) {
-        let now = Instant::now();
-        let reminders = reminders.get_or_insert_with(|| Reminders::new(automatic.every.clamp(REST, LOOK), now));
-        if reminders.take_due(now) {
-            tracing::error!(
-                snapshot = %ahead.id,
-                backup_index = ahead.info.applied.index,
-                applied_index = self.node.applied_index(),
-                dir = %self.store.dir().display(),
-                "no automatic backups are made, because the directory has one that is ahead of this cluster, from an \
-                 earlier cluster of the same name; move the old automatic backups away, and keep them, since they \
-                 may be all that is left of its data"
-            );
-        }
-    }
-
     /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it
     /// made the former.
     async fn make_due_backup(&self, automatic: Automatic, attempt: Arc<Attempt>) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
-        let status = self.node.status();
-        let cluster = status.cluster;
-        let index = status.applied_index;
+        let index = self.node.applied_index();
+        let series = self.series();
         if !confirmed {
             let store = self.store.clone();
-            if !blocking(move || automatic.unconfirmed_is_due(&store, cluster, index)).await? {
+            if !blocking(move || automatic.unconfirmed_is_due(&store, series, index)).await? {
                 return Ok(false);
             }
         }
 
         let call = self.reserve_job(None)?;
         let cut = self.freeze().await?;
-        // Commands may have been applied since `status`, so only the frozen state can give the name.
-        let mut id = Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;
-        if !confirmed {
-            id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
-        }
+        // Commands may have been applied since `index`, so only the frozen state can give the name.
+        let id = series.name(cut.id.index, cut.time_us, confirmed).map_err(|error| internal(&error))?;
 
         let written = self.write(id.clone(), cut, Compression::Zstd, call, Trigger::Schedule, attempt);
         match written.await {
@@ -295,8 +232,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         }
 
         let store = self.store.clone();
-        let prune = move || Ok([automatic.prune_in(&store, cluster)?, Automatic::prune_unconfirmed(&store, cluster)?]);
-        for snapshot in blocking(prune).await?.concat() {
+        for snapshot in blocking(move || automatic.prune(&store, series)).await? {
             tracing::info!(%snapshot, "an old backup was removed");
         }
         Ok(confirmed)
@@ -308,14 +244,4 @@ impl<S: 'static> BackupServiceImpl<S> {
             gauge!(name, &self.node.labels().with(&[])).set(when.as_secs() as f64);
         }
     }
-}
-
-#[cfg(test)]
-#[test]
-fn an_error_is_repeated_at_intervals_that_double_up_to_an_hour() {
-    let start = Instant::now();
-    let mut reminders = Reminders::new(LOOK, start);
-    let looks = (0..13_000).step_by(10);
-    let logged = Vec::from_iter(looks.filter(|second| reminders.take_due(start + Duration::from_secs(*second))));
-    assert_eq!(logged, [0, 10, 30, 70, 150, 310, 630, 1270, 2550, 5110, 8710, 12_310]);
 }

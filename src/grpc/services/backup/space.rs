@@ -10,10 +10,9 @@ use std::{fs, io};
 
 use tonic::{Code, Status};
 
-use crate::backup::{Automatic, BackupError, BackupId, BackupStore, Job, Listed};
+use crate::backup::{BackupError, BackupId, BackupStore, Job, Listed, Series};
 use crate::node::footprint::{Footprint, STORE};
 use crate::snapshot::{reserve, takes_reserve};
-use crate::types::ClusterId;
 use crate::wal::DiskRoom;
 
 use super::errors::full;
@@ -35,7 +34,7 @@ pub(super) enum Trigger {
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) store: Arc<BackupStore>,
-    pub(super) cluster: ClusterId,
+    pub(super) series: Series,
     pub(super) log: Footprint,
 }
 
@@ -138,7 +137,7 @@ impl Disk {
         let mut text = format!("{}. The backup {needs}, and {} are free", BackupError::Full { dir }, room.free);
 
         let mut others = self.backups();
-        others.retain(|backup| backup.info.cluster != self.cluster);
+        others.retain(|backup| backup.info.cluster != self.series.cluster);
         if !others.is_empty() {
             let names = Vec::from_iter(others.iter().take(NAMED).map(|backup| backup.id.as_str()));
             let bytes = total(&others);
@@ -193,7 +192,7 @@ impl Disk {
     fn newest(&self) -> Option<Listed> {
         self.backups()
             .into_iter()
-            .filter(|backup| backup.info.cluster == self.cluster)
+            .filter(|backup| backup.info.cluster == self.series.cluster)
             .max_by_key(|backup| backup.info.applied.index)
     }
 
@@ -203,7 +202,7 @@ impl Disk {
     }
 
     fn dispensable(&self) -> Vec<Listed> {
-        Automatic::dispensable(&self.store, self.cluster).unwrap_or_default()
+        self.series.dispensable(&self.store).unwrap_or_default()
     }
 
     pub(super) fn free(&self) -> Option<u64> {
