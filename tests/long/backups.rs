@@ -60,8 +60,8 @@ async fn a_node_without_a_quorum_makes_only_unconfirmed_backups() {
     let refused = conveyor.create_snapshot(CreateSnapshotRequest::default()).await;
     assert!(refused.expect_err("no quorum").message().contains("cannot confirm"));
     let fetch = |name| notes(&site, &["backup", "fetch", name, "--out", "-"]);
-    assert!(notes(&site, &["backup", "create", "nightly-2"]).contains("warning"));
-    assert!(fetch("nightly-2").contains("warning"));
+    assert!(notes(&site, &["backup", "create", "unconfirmed-nightly-2"]).contains("warning"));
+    assert!(fetch("unconfirmed-nightly-2").contains("warning"));
     notes(&site, &["backup", "cleanup", "--keep", "1", "--prefix", "nightly-"]);
     assert_eq!(names(&dir, "nightly-"), ["nightly-1"]);
     assert_eq!(names(&dir, "auto-"), [confirmed]);

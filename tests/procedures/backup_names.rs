@@ -58,9 +58,14 @@ fn acts_on(site: &Site, nodes: &[u64], args: &str) -> String {
     answer["snapshot_id"].as_str().expect("a name").to_owned()
 }
 
-/// Runs `create` at node 1 alone, which waits out its timeout for a quorum. A busy machine may need several attempts.
-fn create_alone(site: &Site, args: &str) -> Output {
-    until(args, || Some(call(site, &[1], args, "1")).filter(|output| output.status.code() != Some(3)))
+/// Runs a command at node 1 alone until it exits with 3 and gives this advice. It may wait out its timeout for a
+/// quorum, so a busy machine may need several attempts.
+fn advises(site: &Site, args: &str, advice: &str) {
+    until(args, || {
+        let output = call(site, &[1], args, "1");
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        stderr(&output).contains(advice).then_some(())
+    });
 }
 
 fn names(site: &Site, node: u64) -> Vec<String> {
@@ -99,43 +104,37 @@ async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     };
     tokio::join!(own(""), own("nightly"), own("unconfirmed"), conveyors);
+    advises(&site, "create", "`backup create unconfirmed-at-");
     assert_eq!(names(&site, 1), [""; 0]);
-
-    let made = create_alone(&site, "create");
-    assert!(stderr(&made).contains("no quorum has confirmed"), "{made:?}");
-    let names = names(&site, 1);
-    assert!(matches!(&names[..], [name] if name.starts_with("unconfirmed-at-")), "{names:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
+async fn an_unconfirmed_backup_is_made_and_fetched_only_by_its_own_name() {
     let _guard = common::waiting_guard();
     let (site, [_first, second]) = start().await;
     assert_eq!(acts_on(&site, &[1], "create last"), "last");
     apply_everywhere(&site).await;
     second.kill();
 
-    let refused = create_alone(&site, "create last");
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(stderr(&refused).contains("exists already"), "{refused:?}");
-    for night in [1, 2] {
-        assert!(create_alone(&site, "create copy").status.success());
-        let out = site.path(&format!("night-{night}"));
-        for args in [&format!("fetch copy --out {}", out.display()), "delete copy"] {
-            assert_eq!(acts_on(&site, &[1], args), "unconfirmed-copy");
-        }
-    }
+    advises(&site, "create copy", "`backup create unconfirmed-copy`");
     assert_eq!(names(&site, 1), ["last"]);
+    let made = call(&site, &[1], "create unconfirmed-copy", "30");
+    assert!(made.status.success() && stderr(&made).contains("no quorum has confirmed"), "{made:?}");
 
-    // A name with the prefix is taken as it is.
+    let out = site.path("fetched");
+    let fetch = |name| format!("fetch {name} --out {}", out.display());
+    advises(&site, &fetch("copy"), "`backup fetch unconfirmed-copy`");
+    advises(&site, "describe copy", "has unconfirmed-copy");
+    assert!(!out.exists());
+    assert_eq!(acts_on(&site, &[1], &fetch("unconfirmed-copy")), "unconfirmed-copy");
+    assert_eq!(acts_on(&site, &[1], "delete unconfirmed-copy"), "unconfirmed-copy");
+
+    // The newer state does not stand in for the confirmed one.
+    fs::remove_file(&out).expect("removed");
     acts_on(&site, &[1], "create unconfirmed-last");
-    assert_eq!(acts_on(&site, &[1], "describe last"), "unconfirmed-last");
+    assert_eq!(acts_on(&site, &[1], &fetch("last")), "last");
     assert_eq!(acts_on(&site, &[1], "delete last"), "last");
     assert_eq!(names(&site, 1), ["unconfirmed-last"]);
-
-    fs::write(site.path("backups-1/torn.snapshot"), "damaged").expect("written");
-    let made = create_alone(&site, "create torn");
-    assert!(made.status.success(), "{made:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -37,8 +37,8 @@ pub(crate) struct BackupArgs {
 enum BackupCommand {
     /// Create a backup with everything that the cluster has acknowledged.
     ///
-    /// Uses the first endpoint whose state a quorum confirms. If there is none, it warns and saves the newest state
-    /// that it finds as unconfirmed-NAME, unless a backup NAME exists. A confirmed backup replaces unconfirmed-NAME.
+    /// Uses the first endpoint whose state a quorum confirms. If there is none, it exits with 3. The name
+    /// unconfirmed-NAME needs no quorum, and saves the newest state of any endpoint.
     ///
     /// The node continues to serve meanwhile. Returns when the file is on disk and has been read back. An
     /// interrupted command leaves nothing behind.
@@ -254,7 +254,7 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
         return client.print(&state, show);
     };
 
-    let (mut backup, id) = nodes::find(&client, &id).await?;
+    let mut backup = nodes::find(&client, &id).await?;
     let list = backups(&mut backup).await?;
 
     if let Some(damaged) = list.damaged.iter().find(|one| one.snapshot_id == id) {

@@ -19,9 +19,10 @@ use crate::proto::{
 };
 use crate::server::failure::{Exit, Failure};
 
-/// Creates a backup at the first endpoint that can confirm it. If none can, the one with the newest state makes an
-/// unconfirmed backup, unless a confirmed one has the name.
-pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) -> Result<SnapshotMetadata, Failure> {
+/// Creates a backup at the first endpoint that can confirm it, or an unconfirmed one at the endpoint with the newest
+/// state if the name asks for that.
+pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> Result<SnapshotMetadata, Failure> {
+    let needs_quorum = !request.snapshot_id.starts_with(BackupId::UNCONFIRMED);
     let mut last = Failure::new("no endpoint given");
     let mut unconfirmed = Vec::new();
     for (nth, endpoint) in client.endpoints().iter().enumerate() {
@@ -36,7 +37,7 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
             }
         };
 
-        if state.commit_index > 0 && !request.snapshot_id.starts_with(BackupId::UNCONFIRMED) {
+        if needs_quorum && state.commit_index > 0 {
             match create_confirmed(client, node.clone(), &request).await {
                 Ok(Some(made)) => {
                     if nth > 0 {
@@ -62,15 +63,12 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
         unconfirmed.push((endpoint, node, state));
     }
 
-    let name = request.snapshot_id.clone();
-    if !unconfirmed.is_empty() && !name.is_empty() && !name.starts_with(BackupId::UNCONFIRMED) {
-        refuse_if_taken(client, &name).await?;
-    }
-
     unconfirmed.sort_by_key(|(_, _, state)| Reverse(state.commit_index));
     for (endpoint, node, state) in unconfirmed {
-        let dated = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
-        request.snapshot_id = unconfirmed_name(if name.is_empty() { &dated } else { &name });
+        // A node without a state says so itself.
+        if needs_quorum && state.commit_index > 0 {
+            return Err(no_quorum(&request.snapshot_id, &state));
+        }
         match BackupClient::new(node).create_snapshot(request.clone()).await {
             Err(status) if has_reason(&status, "Directory") => {
                 last = failure_of(&status);
@@ -124,17 +122,15 @@ fn warn_of_failure(client: &Client, endpoint: &str, status: &Status) {
     }
 }
 
-/// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
-async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
-    let found = backups_named(client, &[name]).await.found;
-    // A damaged file names no cluster. It must not prevent what may be the last copy of the state.
-    let whole = found.iter().find(|candidate| !candidate.backup.cluster_id.is_empty());
-    let Some(Found { endpoint, .. }) = whole else {
-        return Ok(());
-    };
-    Err(Failure::new(format!(
-        "backup {name} exists already at {endpoint}, and no quorum confirms a new one; choose another id"
-    )))
+/// The failure of a `create` that no endpoint has confirmed. `newest` is the newest state among them.
+fn no_quorum(name: &str, newest: &StateMetadata) -> Failure {
+    let dated = format!("at-{:015}-index-{}", newest.timestamp, newest.commit_index);
+    let name = unconfirmed_name(if name.is_empty() { &dated } else { name });
+    let text = format!(
+        "no backup was made, because no endpoint can confirm that it has every acknowledged command; try again with \
+         the endpoints of a quorum, or save the newest state that these have with `backup create {name}`"
+    );
+    Failure::new(text).with(Exit::Unavailable)
 }
 
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The `node` that has made it
@@ -210,20 +206,32 @@ fn has_reason(status: &Status, reason: &str) -> bool {
     detail::<BackupFailed>(status).is_some_and(|failed| failed.reason == reason)
 }
 
-/// Finds the backup that a name means, and returns its node and its name there. If there is none, it returns the first
-/// node that responds, which can tell why.
-pub(super) async fn find(client: &Client, name: &str) -> Result<(BackupClient<Channel>, String), Failure> {
+/// The node that has the newest backup of this name. If there is none, it returns the first node that responds, which
+/// can tell why.
+pub(super) async fn find(client: &Client, name: &str) -> Result<BackupClient<Channel>, Failure> {
     // Otherwise a directory that cannot be read would make a wrong name look like a passing failure.
     name.parse::<BackupId>()?;
     let Search { found, unread } = both_forms(client, name).await;
-    let all = found.into_iter().rev();
-    // Of two with the same state, it takes the confirmed one.
-    let Some(found) = all.max_by_key(|candidate| (candidate.position(), candidate.backup.snapshot_id == name)) else {
-        refuse_if_unread(client, &unread)?;
-        return Ok((BackupClient::new(client.any().await?), name.to_owned()));
+    let (exact, unconfirmed): (Vec<_>, Vec<_>) = found.into_iter().partition(|one| one.backup.snapshot_id == name);
+
+    if let Some(found) = exact.into_iter().rev().max_by_key(Found::position) {
+        warn_if_unconfirmed(name, found.endpoint);
+        if let Some(newer) = unconfirmed.iter().find(|other| other.position() > found.position()) {
+            note!("note: {} at {} has a newer state", newer.backup.snapshot_id, newer.endpoint);
+        }
+        return Ok(found.node);
+    }
+
+    refuse_if_unread(client, &unread)?;
+    let Some(Found { backup, endpoint, .. }) = unconfirmed.first() else {
+        return Ok(BackupClient::new(client.any().await?));
     };
-    warn_if_unconfirmed(&found.backup.snapshot_id, found.endpoint);
-    Ok((found.node, found.backup.snapshot_id))
+    let other = &backup.snapshot_id;
+    let text = format!(
+        "no endpoint that answers has a backup {name}; {endpoint} has {other}, which may lack acknowledged commands: \
+         to take that one, run `backup fetch {other}`"
+    );
+    Err(Failure::new(text).with(Exit::Unavailable))
 }
 
 /// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only
@@ -303,11 +311,7 @@ impl Found<'_> {
 
 /// The backups of this name and of its unconfirmed form.
 async fn both_forms<'a>(client: &'a Client, name: &str) -> Search<'a> {
-    backups_named(client, &[name, &unconfirmed_name(name)]).await
-}
-
-async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Search<'a> {
-    backups_at(client, connect_to_all(client).await, names).await
+    backups_at(client, connect_to_all(client).await, &[name, &unconfirmed_name(name)]).await
 }
 
 async fn backups_at<'a>(client: &Client, nodes: Vec<(&'a str, Channel)>, names: &[&str]) -> Search<'a> {

@@ -31,7 +31,7 @@ const ENDED_EARLY: &str = "the node ended the stream before the last byte";
 
 /// Download a backup from the endpoint that has it.
 ///
-/// Of the backups ID and unconfirmed-ID at all endpoints, it takes the one with the newest state.
+/// If several endpoints have this name, it takes the newest state. If there is only unconfirmed-ID, it exits with 3.
 ///
 /// A broken connection is resumed automatically, until two minutes pass without progress. An interrupted download is
 /// kept in FILE.part, and the same command resumes it. FILE is created once its hash has been verified. Existing
@@ -55,8 +55,9 @@ pub(super) struct FetchArgs {
 
 pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let (backup, id) = nodes::find(&client, &args.id).await?;
-    let out = args.out.unwrap_or_else(|| format!("{}.snapshot", args.id).into());
+    let id = args.id;
+    let backup = nodes::find(&client, &id).await?;
+    let out = args.out.unwrap_or_else(|| format!("{id}.snapshot").into());
 
     if out == Path::new("-") {
         let none = (0, Hash::new(&SHA256));
