@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{StatusRequest, SummaryRequest};
+use conveyor_raft::proto::{Consistency, StatusRequest, SummaryRequest};
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{RaftNode, RouterStateMachine};
 use h2::client::SendRequest;
@@ -65,7 +65,8 @@ async fn a_node_that_is_cut_off_sends_clients_away_but_answers_for_itself() {
     let channel = async || connect(&endpoint, None).await.expect("a channel");
     let status = ClusterClient::new(channel().await).status(StatusRequest::default()).await;
     assert_eq!(status.expect("a status").get_ref().node_id, lone);
-    let read = RouterClient::new(channel().await).summary(SummaryRequest::default()).await;
+    let local = SummaryRequest { consistency: Consistency::Local as i32, at_least_index: 0 };
+    let read = RouterClient::new(channel().await).summary(local).await;
     read.expect("a local read");
 }
 

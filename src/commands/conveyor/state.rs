@@ -3,12 +3,13 @@
 use std::io::{self, BufWriter, Write};
 
 use clap::Args;
+use tonic::Streaming;
 
 use crate::commands::client::{Client, ClientArgs, read, unread};
 use crate::commands::output::{self, say};
 use crate::commands::query::Consistency;
 use crate::proto::router_client::RouterClient;
-use crate::proto::{self, GetStateRequest, SummaryRequest, SummaryResponse};
+use crate::proto::{self, GetStateRequest, StatePart, SummaryRequest, SummaryResponse};
 use crate::server::failure::Failure;
 
 /// A part may consist of one large record.
@@ -42,7 +43,7 @@ pub(crate) struct StateArgs {
 
 pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let mut router = RouterClient::new(client.any().await?).max_decoding_message_size(MAX_PART);
+    let router = |node| RouterClient::new(node).max_decoding_message_size(MAX_PART);
 
     let consistency = match (args.at_least, args.consistency) {
         (Some(_), _) => proto::Consistency::AtLeastIndex,
@@ -55,22 +56,17 @@ pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
 
     if args.full {
         let request = GetStateRequest { at_least_index, consistency };
-        return full(&client, &mut router, request).await;
+        // No timeout: the duration depends on the size of the state.
+        let parts = client.at_any(async |node| read(router(node).get_state(request).await)).await?;
+        return print_records(&client, parts).await;
     }
 
     let request = SummaryRequest { at_least_index, consistency };
-    let summary = read(router.summary(client.request(request)).await)?;
+    let summary = client.at_any(async |node| read(router(node).summary(client.request(request)).await)).await?;
     client.print(&summary, print)
 }
 
-async fn full(
-    client: &Client,
-    router: &mut RouterClient<tonic::transport::Channel>,
-    request: GetStateRequest,
-) -> Result<(), Failure> {
-    // No timeout: the duration depends on the size of the state.
-    let mut parts = read(router.get_state(request).await)?;
-
+async fn print_records(client: &Client, mut parts: Streaming<StatePart>) -> Result<(), Failure> {
     let mut out = BufWriter::new(io::stdout());
     let mut first = true;
     while let Some(part) = parts.message().await.map_err(|status| unread(&status))? {

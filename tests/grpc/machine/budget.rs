@@ -8,7 +8,7 @@ use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, 
 use conveyor_raft::proto::machine_client::MachineClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, Invalid, MachineProposeRequest, Overloaded, SubmitItem, SubmitItems, SummaryRequest,
+    Certainty, Consistency, Invalid, MachineProposeRequest, Overloaded, SubmitItem, SubmitItems, SummaryRequest,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{RaftNode, RouterCommand, StateMachine};
@@ -182,7 +182,8 @@ async fn a_command_whose_caller_has_left_counts_while_the_node_keeps_it() {
         refusal = send() => refusal,
         refusal = send() => refusal,
     };
-    let _round_trip = router.clone().summary(SummaryRequest::default()).await;
+    let local = SummaryRequest { consistency: Consistency::Local as i32, at_least_index: 0 };
+    let _round_trip = router.clone().summary(local).await;
     let after = tokio::time::timeout(TIMEOUT, send()).await;
     held.let_go();
     assert_overloaded(before);
