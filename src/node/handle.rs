@@ -465,8 +465,8 @@ impl<S: StateMachine> RaftNode<S> {
     /// Returns the state that this node has applied, without contacting other nodes.
     ///
     /// The state reflects everything that this node has answered, also before a clean
-    /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
-    /// once a leader confirms them.
+    /// restart, and may be stale without a bound on a node that is cut off. After a crash, a node that is not the only
+    /// voter applies its last entries once a leader confirms them.
     ///
     /// Drop the result soon. It never changes and cannot block commands,
     /// but they must copy what it shares with the state.

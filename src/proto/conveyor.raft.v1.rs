@@ -1279,7 +1279,7 @@ pub struct StatusResponse {
     /// again.
     #[prost(bool, tag = "24")]
     pub repairing: bool,
-    /// The state machine cannot apply this entry and has stopped.
+    /// The state machine has stopped before this entry: it cannot apply it, or its state differs from a quorum's.
     #[prost(uint64, optional, tag = "25")]
     pub stopped_at_index: ::core::option::Option<u64>,
     /// Connections refused by this node or by a peer since the start.
