@@ -57,7 +57,7 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CRL")]
     crl: Option<PathBuf>,
 
-    /// Directory that `certs init` made, in place of --ca, --cert and --key
+    /// Directory that `certs init` made, in place of --ca, --cert, --key and --crl
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
 
@@ -151,7 +151,7 @@ impl Client {
             ca: args.ca.or(file.ca),
             cert: args.cert.or(file.cert),
             key: args.key.or(file.key),
-            crl: args.crl.clone().or(file.crl),
+            crl: args.crl.or(file.crl),
             ..file
         });
 
@@ -160,7 +160,7 @@ impl Client {
                 ca: dir.join("client-ca.pem"),
                 cert: dir.join("clients/operator.pem"),
                 key: dir.join("clients/operator.key"),
-                crl: args.crl,
+                crl: None,
             }),
             None => settings.own_files().map_err(|error| Failure::new(format!("{error}; or use --certs")))?,
         };

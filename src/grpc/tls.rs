@@ -143,8 +143,8 @@ pub struct EdgeFiles {
     pub cert: PathBuf,
     /// The own private key; readable by its owner only.
     pub key: PathBuf,
-    /// Revocation lists, one for each certificate of `ca`. None means the file beside `ca` that has the extension `crl`
-    /// in place of its own, or else `client-ca.crl` there. Only CAs from a secret need no list, since they revoke
+    /// Revocation lists, one for each certificate of `ca`. None means `client-ca.crl` beside `ca`, or else the file
+    /// that has the name of `ca` with the extension `crl`. Only CAs from a secret need no list, since they revoke
     /// nothing.
     pub crl: Option<PathBuf>,
 }
@@ -154,7 +154,7 @@ impl EdgeFiles {
     pub(crate) fn list_places(&self) -> Vec<PathBuf> {
         match &self.crl {
             Some(named) => vec![named.clone()],
-            None => vec![self.ca.with_extension("crl"), self.ca.with_file_name(OWN_LIST)],
+            None => vec![self.ca.with_file_name(OWN_LIST), self.ca.with_extension("crl")],
         }
     }
 
