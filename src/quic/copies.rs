@@ -74,8 +74,11 @@ impl Shared {
 
         if let Some(known) = before.get(&replica).filter(|known| stated < **known) {
             let why = format!("the META counter is {stated}, it was {known} before");
-            let both = control.map(|control| [control.connection.remote_address(), from]);
-            return Err(match both.or_else(|| lock(&self.copied).get(&replica).copied()) {
+            if let Some(control) = control {
+                lock(&self.copied).insert(replica, [control.connection.remote_address(), from]);
+            }
+            let both = lock(&self.copied).get(&replica).copied();
+            return Err(match both {
                 // The copy may have stated the higher counter, so this directory may be the one to keep.
                 Some([one, other]) => Reason::Ours(
                     CloseCode::SecondIncarnation,

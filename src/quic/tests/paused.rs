@@ -452,15 +452,17 @@ async fn a_copy_of_a_connected_member_is_refused_and_changes_nothing() {
 /// The copy has connected first, as it can after a restart of node 1.
 #[tokio::test(start_paused = true)]
 async fn a_member_behind_its_running_copy_is_not_called_an_old_copy() {
-    for (meets_copy, code) in [(true, CloseCode::SecondIncarnation), (false, CloseCode::RolledBack)] {
+    for (classes, code) in [
+        (&[LinkClass::Data, LinkClass::Control][..], CloseCode::SecondIncarnation),
+        (&[LinkClass::Data], CloseCode::SecondIncarnation),
+        (&[], CloseCode::RolledBack),
+    ] {
         let local = LocalNode::new();
         local.accept();
         let original = local.listen(2);
         let copy = dial_in(&local, &local.listen(3), LinkClass::Control, 6).await.expect("let in");
-        if meets_copy {
-            for class in [LinkClass::Data, LinkClass::Control] {
-                assert_eq!(dial_in(&local, &original, class, 5).await.err(), Some(code));
-            }
+        for class in classes {
+            assert_eq!(dial_in(&local, &original, *class, 5).await.err(), Some(code));
         }
 
         close(&copy.connection, CloseCode::Shutdown);
