@@ -17,7 +17,7 @@ use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError, SavedState};
 use crate::node::start::foreign_files::foreign_file;
 use crate::node::untyped::machine::DynMachine;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{ScratchDir, StateMachine};
 use crate::types::ReplicaId;
 
 /// Why a backup cannot be restored, or a restored directory not be put in place.
@@ -83,8 +83,9 @@ impl<S: StateMachine> Verified<S> {
     fn check_place(&self, into: &Path, new: &NewCluster) -> Result<PathBuf, RestoreError> {
         let place = self.info.check_restore(into, new)?;
         // The first start replaces the content of the store, and only the caller knows which of the files that is.
+        let is_no_store = |name: &str| ScratchDir::is_name(name) || name.ends_with(super::store::SUFFIX);
         if S::ON_DISK
-            && let Some(file) = foreign_file(into, false)
+            && let Some(file) = foreign_file(into, is_no_store)
         {
             return Err(RecoverError::Exists(into.join(file)).into());
         }

@@ -25,7 +25,8 @@ use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verifi
 const BEGUN: &str = "TAKING-UP";
 
 /// Replaces the blank log in `data_dir` by the restored one that waits at [`restored_directory`], and removes one that
-/// a crash left incomplete. Returns whether there was one. Call it before the node starts. `machine` is not used.
+/// a crash left incomplete. Returns whether there was one. Call it before you open the node's store, which would be in
+/// the way. `machine` is not used, so a scratch one will do.
 ///
 /// No other file in `data_dir` is touched, nor is a directory of that name in which a node has run. If `data_dir` is a
 /// symbolic link to a member's directory, this does nothing and returns `false`.
@@ -165,7 +166,10 @@ fn foreign_entry<'a>(dir: &Path, names: &'a [String]) -> Option<&'a String> {
 fn in_the_way(restored: &Path, obstacle: &Obstacle) -> RestoreError {
     let why = match obstacle {
         Obstacle::Log(file) => format!("{} may be what is left of another log; move its files away", file.display()),
-        Obstacle::Store(store) => format!("it would replace the data in {}; move that away", store.display()),
+        Obstacle::Store(store) => format!(
+            "it would replace the data in {}; move that away, and do not open the store before `take_up`",
+            store.display()
+        ),
     };
     RestoreError::Blocked { restored: restored.to_owned(), why }
 }

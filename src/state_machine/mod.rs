@@ -23,7 +23,7 @@ pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
 pub use record_values::{decode_value, encode_value};
-#[cfg(feature = "testing")]
+#[cfg(any(feature = "backup", feature = "testing"))]
 pub(crate) use scratch::ScratchDir;
 pub use store_error::{StoreError, TemporaryError};
 

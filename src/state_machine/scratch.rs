@@ -15,6 +15,11 @@ pub(crate) struct ScratchDir {
 }
 
 impl ScratchDir {
+    /// Whether a directory has the name of a scratch directory.
+    pub(crate) fn is_name(name: &str) -> bool {
+        name.starts_with(PREFIX)
+    }
+
     /// Creates an empty directory in `parent`, and removes those that no process uses.
     pub(crate) fn new(parent: &Path) -> io::Result<Self> {
         fs::create_dir_all(parent)?;
@@ -24,7 +29,7 @@ impl ScratchDir {
 
         for entry in fs::read_dir(parent)? {
             let entry = entry?;
-            let is_scratch = entry.file_name().to_string_lossy().starts_with(PREFIX);
+            let is_scratch = Self::is_name(&entry.file_name().to_string_lossy());
             if is_scratch && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
                 // The directory may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());

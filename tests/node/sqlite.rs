@@ -401,6 +401,9 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     let disk = tempfile::tempdir().expect("a directory");
     std::os::unix::fs::symlink(disk.path(), &link).expect("linked");
     verified.check(&link, &new).expect("it is empty");
+    let _scratch = OnDisk::scratch(&link, Sqlite::open).expect("made");
+    std::fs::write(link.join("nightly.snapshot"), "backup").expect("written");
+    verified.check(&link, &new).expect("neither is the node's store");
     std::fs::write(link.join("own.db"), "rows").expect("written");
     let refused = verified.check(&link, &new).expect_err("that may be the store");
     assert!(refused.to_string().contains("own.db"), "{refused}");

@@ -10,7 +10,7 @@ use crate::wal::{LOCK_FILE, META_FILE};
 
 /// Call it before the log is opened. The directory has a log from then on, so the warning comes once.
 pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
-    if let Some(file) = foreign_file(dir, has_store) {
+    if let Some(file) = foreign_file(dir, |name| has_store && name == STORE) {
         tracing::warn!(
             node,
             place = %dir.display(),
@@ -21,14 +21,14 @@ pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
     }
 }
 
-/// The first name in a directory without a log that may hold data of another program.
-pub(crate) fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
+/// The first name in a directory without a log that may hold data of another program, and is not known to the caller.
+pub(crate) fn foreign_file(dir: &Path, is_known: impl Fn(&str) -> bool) -> Option<String> {
     if dir.join(META_FILE).exists() {
         return None;
     }
     // Without the table, any entry could be a mount.
     let mounts = MountPoints::read()?;
-    let is_own = |name: &str| name == LOCK_FILE || has_store && name == STORE;
+    let is_own = |name: &str| name == LOCK_FILE || is_known(name);
     let name = |entry: &DirEntry| entry.file_name().to_string_lossy().into_owned();
     let mut entries = Vec::from_iter(fs::read_dir(dir.canonicalize().ok()?).ok()?.flatten());
     // Volumes bring hidden files of their own.
@@ -64,6 +64,7 @@ mod tests {
     fn only_data_of_others_beside_a_new_log_is_named() {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = folder.path();
+        let is_store = |name: &str| name == STORE;
         let write = |name| fs::write(dir.join(name), "data").expect("written");
         for name in ["lost+found", "store", "entries"] {
             fs::create_dir(dir.join(name)).expect("made");
@@ -74,13 +75,13 @@ mod tests {
         }
         std::os::unix::fs::symlink("store", dir.join("backups")).expect("linked");
 
-        assert_eq!(foreign_file(dir, true), None);
-        assert_eq!(foreign_file(dir, false).as_deref(), Some("store"));
+        assert_eq!(foreign_file(dir, is_store), None);
+        assert_eq!(foreign_file(dir, |_| false).as_deref(), Some("store"));
 
         write("entries/1");
-        assert_eq!(foreign_file(dir, true).as_deref(), Some("entries"));
+        assert_eq!(foreign_file(dir, is_store).as_deref(), Some("entries"));
 
         write(META_FILE);
-        assert_eq!(foreign_file(dir, true), None);
+        assert_eq!(foreign_file(dir, is_store), None);
     }
 }
