@@ -13,7 +13,7 @@ use crate::node::apply::memory::Memory;
 use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine::DynMachine;
 use crate::os::heap;
-use crate::state_machine::{RestoreError, StateMachine, with_second_pass};
+use crate::state_machine::{RestoreError, StateMachine, with_second_pass, with_stored_digest};
 
 /// A backup that passed every check.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ impl Verified<()> {
 /// Restores a backup from a file, which may be compressed as a whole, into `machine`, which is new.
 ///
 /// # Errors
-/// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit
-/// into memory, otherwise those of the file.
+/// `InvalidData` if it is damaged or a serde state would ignore stored values, `FileTooLarge` if it exceeds the limits,
+/// `OutOfMemory` if its state does not fit into memory, otherwise those of the file.
 pub fn verify_file<S: StateMachine>(path: &Path, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
     Ok(verify_file_into(path, &mut machine, limits).map_err(unmarked)?.with(machine))
 }
@@ -94,7 +94,8 @@ fn state_bytes(file: &File) -> u64 {
 
 /// Restores a backup into `machine`, which is new.
 ///
-/// A large serde state that borrows strings from its input has to be read twice, which only [`verify_file`] can do.
+/// A large serde state has to be read twice if it borrows strings from its input, or converts values within `flatten`,
+/// `tag` or `untagged`. Only [`verify_file`] can do that.
 /// Only that call knows the length of a file, too, so here each prefix must keep to [`BackupLimits::max_ratio`].
 ///
 /// # Errors
@@ -129,11 +130,11 @@ fn verify_into(
     // One further byte shows that the state is longer than its head says.
     let mut state = Hashed::new(unpacked.take(body.state_len.saturating_add(1)));
     let mut watched = WithinMemory::new(&mut state, Memory::now);
-    let restored = match job {
+    let restored = with_stored_digest(info.digest, || match job {
         // A temporary store grows with the decompressed bytes, which may be hundreds of times those of the file.
         Some(job) => machine.restore(&mut job.watched(&mut watched)),
         None => machine.restore(&mut watched),
-    };
+    });
     watched.had_enough()?;
     let rest = match &restored {
         Ok(()) => io::copy(&mut state, &mut io::sink()),

@@ -6,10 +6,12 @@ mod fields;
 mod fingerprint;
 #[cfg(any(feature = "testing", feature = "sim"))]
 pub mod fuzz;
+mod losses;
 mod lossy_forms;
 mod places;
 mod requests;
 mod snapshot_reader;
+mod stored_fields;
 #[cfg(test)]
 mod tests;
 mod unknown_fields;
@@ -31,12 +33,14 @@ use copies::Copies;
 pub(crate) use copies::take_clone_time;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
+pub(crate) use losses::{replaying, with_stored_digest};
 #[cfg(feature = "grpc")]
 pub(crate) use requests::read_query;
 use requests::read_request;
 pub(crate) use requests::{Rules, UnknownFields, with_rules};
 pub(crate) use snapshot_reader::with_second_pass;
 use snapshot_reader::{Pass, SECOND_PASS, read_state};
+use stored_fields::Counted;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;
@@ -58,8 +62,10 @@ const DIGEST_BITS: u32 = 112;
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///
-/// A restore names the stored fields that it ignored, if they held values. Within `flatten`, `tag` and `untagged` it
-/// can miss some.
+/// A snapshot is not restored if the state would ignore stored values, and a replay stops at a command with a renamed
+/// field. Both checks go by samples, and follow the first 32 levels of nesting. Within `flatten`, `tag` and `untagged`
+/// they can miss a field that only one of several variants has lost. An ignored map counts as empty if all its values
+/// are empty and its keys could be the names of fields.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that
@@ -136,8 +142,6 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 #[derive(Debug, Default)]
 pub struct InMemory<T> {
     state: Arc<T>,
-    /// The stored fields with values that the last restore ignored.
-    ignored: Vec<String>,
     /// How the next restore reads its snapshot.
     next_pass: Pass,
     copies: Copies,
@@ -146,7 +150,7 @@ pub struct InMemory<T> {
 impl<T: SerdeStateMachine> InMemory<T> {
     /// Takes the state before the first command, which must be the same on every node.
     pub fn new(state: T) -> Self {
-        Self { state: Arc::new(state), ignored: Vec::new(), next_pass: Pass::default(), copies: Copies::default() }
+        Self { state: Arc::new(state), next_pass: Pass::default(), copies: Copies::default() }
     }
 
     fn state_mut(&mut self) -> &mut T {
@@ -180,7 +184,9 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
-        unknown_fields::read_command(payload).map_err(invalid)
+        let command = unknown_fields::read_command(payload).map_err(invalid)?;
+        losses::check_if_replayed(payload, &command).map_err(invalid)?;
+        Ok(command)
     }
 
     fn encode_response(response: &T::Response) -> Option<Vec<u8>> {
@@ -212,7 +218,9 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     ) -> Result<T::Response, CommandError> {
         // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
         let command = if may_be_too_deep(payload) { read_request(payload) } else { read(payload, COMMAND_DEPTH) };
-        Ok(self.apply_and_tell(context, command.map_err(invalid)?, changes))
+        let command = command.map_err(invalid)?;
+        losses::check_if_replayed(payload, &command).map_err(invalid)?;
+        Ok(self.apply_and_tell(context, command, changes))
     }
 
     fn scan(view: &T, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
@@ -241,7 +249,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
         let pass = std::mem::take(&mut self.next_pass);
-        let (state, tracker) = read_state::<T>(reader, pass).map_err(|(kind, why)| {
+        let counted = losses::counted_by(*T::VERSIONS.end());
+        let state = read_state::<T>(reader, pass, counted).map_err(|(kind, why)| {
             if why.needs_second_pass {
                 self.next_pass = Pass::Whole;
                 return io::Error::new(kind, format!("{why}; {SECOND_PASS}"));
@@ -249,22 +258,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
             io::Error::new(kind, why)
         })?;
 
-        let mut ignored = tracker.ignored_by(&state);
-        if ignored.values().any(|had_values| *had_values) {
-            // The restore of a backup has no status that could say so.
-            tracing::warn!(fields = ?ignored.keys(), "stored values are ignored");
-        } else if !ignored.is_empty() {
-            tracing::info!(fields = ?ignored.keys(), "empty stored fields are ignored");
-        }
-
-        ignored.retain(|_, had_values| *had_values);
         self.state = Arc::new(state);
-        self.ignored = ignored.into_keys().collect();
         Ok(())
-    }
-
-    fn fields_ignored_by_restore(&self) -> &[String] {
-        &self.ignored
     }
 
     fn digest(&self) -> u128 {
@@ -296,6 +291,8 @@ pub struct Unreadable {
     why: String,
     /// Decoding the same snapshot once more may succeed, because that reads it into memory first.
     pub(crate) needs_second_pass: bool,
+    /// The snapshot can be decoded, but without the values of this field, and maybe of others.
+    pub(crate) ignored: Option<String>,
 }
 
 impl Unreadable {
@@ -303,8 +300,16 @@ impl Unreadable {
         Self::at_field(String::new(), why.to_string())
     }
 
+    /// A new snapshot is decoded as another state than was written.
+    pub(crate) fn changed(field: String) -> Self {
+        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option, untagged \
+                   enums or fields that are not read. If the difference is harmless, turn the check off with \
+                   `NodeBuilder::read_back_snapshots(false)`";
+        Self::at_field(field, why.to_owned())
+    }
+
     fn at_field(field: String, why: String) -> Self {
-        Self { field, why, needs_second_pass: false }
+        Self { field, why, needs_second_pass: false, ignored: None }
     }
 }
 
@@ -333,7 +338,8 @@ impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
         let mut next_pass = Pass::Streamed;
         Box::new(move |from| {
             let pass = std::mem::replace(&mut next_pass, Pass::Whole);
-            let (state, _) = read_state::<T>(from, pass).map_err(|(_, why)| why)?;
+            let state = read_state::<T>(from, pass, Counted::All);
+            let state = state.map_err(|(_, mut why)| why.ignored.take().map_or(why, Unreadable::changed))?;
             if state.digest() != digest {
                 return Err(Unreadable::as_a_whole(
                     "`digest` depends on a field that is skipped or changes when it is stored",

@@ -17,7 +17,9 @@ pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
 pub use in_memory::fuzz;
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::read_query;
-pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass};
+pub(crate) use in_memory::{
+    Fingerprint, SerdeState, Unreadable, replaying, take_clone_time, with_second_pass, with_stored_digest,
+};
 pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
 #[cfg(feature = "client")]
@@ -450,12 +452,6 @@ pub trait StateMachine: Send + 'static {
     /// Whether this is an [`InMemory`], whose commands can be written as JSON.
     #[doc(hidden)]
     const IS_SERDE_STATE: bool = false;
-
-    /// The stored fields with values that an [`InMemory`] ignored in its last restore.
-    #[doc(hidden)]
-    fn fields_ignored_by_restore(&self) -> &[String] {
-        &[]
-    }
 
     /// As [`scan`](Self::scan), with the error of an [`OnDisk`].
     #[doc(hidden)]

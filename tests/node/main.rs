@@ -45,6 +45,8 @@ mod snapshots;
 #[cfg(feature = "testing")]
 mod sqlite;
 #[cfg(feature = "testing")]
+mod stored_values;
+#[cfg(feature = "testing")]
 mod stores;
 #[cfg(feature = "testing")]
 mod test_cluster;

@@ -423,7 +423,7 @@ impl SerdeStateMachine for Bills {
 }
 
 #[test]
-fn the_commands_name_ignored_fields_and_the_backup_of_another_service() {
+fn the_commands_refuse_ignored_fields_and_the_backup_of_another_service() {
     if let Ok(arguments) = std::env::var(ARGUMENTS) {
         let code = ServerBuilder::new(InMemory::<Bills>::default).run_with(arguments.split(' '));
         std::process::exit((code != ExitCode::SUCCESS).into());
@@ -457,16 +457,11 @@ fn the_commands_name_ignored_fields_and_the_backup_of_another_service() {
         "recover state-1/data --dry-run",
         "recover state-1/data -c node-1.toml --yes",
     ] {
-        let said = succeeded(next_release(command));
-        assert!(said.contains("(`invoices`)") && !said.contains("All checks passed"), "{command}: {said}");
-        assert!(said.contains(" none\n") && !said.contains(&"0".repeat(28)), "{command}: {said}");
-        let _ = fs::remove_dir_all(machines.site.path("state-1/data-2"));
-
-        let output = next_release(&format!("{command} --json"));
-        assert!(stderr(&output).contains("(`invoices`)"), "{command}: {output:?}");
-        let json: String = succeeded(output).split_whitespace().collect();
-        assert!(json.contains(r#""ignored_fields":["invoices"]"#) && json.contains(&"0".repeat(32)), "{json}");
-        let _ = fs::remove_dir_all(machines.site.path("state-1/data-2"));
+        for command in [command.to_owned(), format!("{command} --json")] {
+            let said = refused(next_release(&command));
+            assert!(said.contains("(`invoices`)") && said.contains("its stored name"), "{command}: {said}");
+            assert!(!machines.site.path("state-1/data-2").exists(), "{command}");
+        }
     }
 
     let of_router = router.site.path("nightly-1.snapshot").display().to_string();

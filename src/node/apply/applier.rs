@@ -23,13 +23,12 @@ use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, entries_in};
 use crate::node::context::NodeContext;
-use crate::node::findings::{Check, Finding};
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::{Outcome, PendingProposal};
 use crate::node::proposal::trace::{self, Trace};
 use crate::node::status::Retried;
 use crate::node::untyped::response::AnyResponse;
-use crate::state_machine::{Changes, Frozen, StateMachine, StoreError};
+use crate::state_machine::{Changes, Frozen, StateMachine, StoreError, replaying};
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// Capacity for changes that is kept for the next entries, bytes. It holds a batch of large commands, for each of which
@@ -126,6 +125,8 @@ pub(crate) struct Applier<S: StateMachine> {
     restored: bool,
     /// The state before the first entry, which a rebuild needs until there is a snapshot.
     initial: Option<Box<dyn Frozen>>,
+    /// The node has not caught up since its start, so its entries may be those of another program.
+    is_replaying: bool,
 }
 
 impl<S: StateMachine> Applier<S> {
@@ -139,7 +140,6 @@ impl<S: StateMachine> Applier<S> {
             views.set_has_applier(has_own_thread);
         }
         let policy = has_own_thread.then(|| new_policy(&view.current()));
-        advise_of_ignored_fields(&context, &view.current().state.machine);
 
         Self {
             context,
@@ -158,6 +158,7 @@ impl<S: StateMachine> Applier<S> {
             changes: Changes::disabled(),
             restored: false,
             initial: None,
+            is_replaying: true,
         }
     }
 
@@ -448,7 +449,6 @@ impl<S: StateMachine> Applier<S> {
                     // need.
                     self.view.end_rebuild(current.try_view().ok(), None);
                 }
-                advise_of_ignored_fields(&self.context, &current.state.machine);
                 Ok(())
             }
             Ok(Err(_)) => {
@@ -485,6 +485,7 @@ impl<S: StateMachine> Applier<S> {
         }
         self.begin_slice(queued);
         self.keep_initial(current);
+        self.is_replaying = self.is_replaying && !self.context.published().standing.caught_up;
 
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
@@ -619,7 +620,8 @@ impl<S: StateMachine> Applier<S> {
 
     fn apply(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), EntryError> {
         let id = entry.id;
-        let outcome = current.state.apply(entry, current.time_us, &mut self.changes)?;
+        let mut apply = || current.state.apply(entry, current.time_us, &mut self.changes);
+        let outcome = if self.is_replaying { replaying(apply) } else { apply() }?;
         if self.first_pending.is_some_and(|first| first <= id.index) {
             self.outcomes.push_back((id, untyped(outcome)));
         }
@@ -708,12 +710,6 @@ fn merge_freed_blocks() {
 #[inline]
 fn untyped<R: Send + 'static>(outcome: Outcome<R>) -> Outcome {
     outcome.map(|response| response.map(AnyResponse::new))
-}
-
-fn advise_of_ignored_fields<S: StateMachine>(context: &NodeContext, restored: &S) {
-    let fields = restored.fields_ignored_by_restore();
-    let finding = (!fields.is_empty()).then(|| Finding::Ignored(fields.to_vec()));
-    context.advise(Check::Restore, finding);
 }
 
 /// The answer to [`ApplyJob::Fingerprint`].

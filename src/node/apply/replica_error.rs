@@ -9,7 +9,7 @@ use crate::core::Unsupported;
 use crate::entry::FrameError;
 use crate::node::proposal::system_entry::SystemEntryError;
 use crate::snapshot::FileError;
-use crate::state_machine::CommandError;
+use crate::state_machine::{CommandError, RestoreError, Unreadable};
 use crate::types::{LogId, LogIndex};
 
 /// Why the applier stops applying entries.
@@ -68,12 +68,28 @@ pub(crate) enum LoadError {
     /// The state machine refused it, or panicked.
     #[error("{0}")]
     Machine(String),
+    /// It is intact, but a serde state would ignore some of its values.
+    #[error("{0}")]
+    Ignored(String),
     #[error("bytes are left over after its state")]
     LeftOver,
     #[error("its state has another digest than it says")]
     Digest,
     #[error(transparent)]
     Store(#[from] StoreFailure),
+}
+
+impl From<RestoreError> for LoadError {
+    fn from(error: RestoreError) -> Self {
+        let cause = match &error {
+            RestoreError::Io(error) => error.get_ref().and_then(|cause| cause.downcast_ref::<Unreadable>()),
+            RestoreError::Invalid(_) => None,
+        };
+        match cause {
+            Some(cause) if cause.ignored.is_some() => Self::Ignored(cause.to_string()),
+            _ => Self::Machine(error.to_string()),
+        }
+    }
 }
 
 /// Why a call of the store on disk failed.

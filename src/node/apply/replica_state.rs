@@ -16,7 +16,7 @@ use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
-use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine, with_second_pass};
+use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine, with_second_pass, with_stored_digest};
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
@@ -121,14 +121,15 @@ impl ReplicaState<dyn DynMachine> {
             Err(why) => return Ok(Err(why)),
         };
 
+        let of_machine = if info.compares_sessions { digest.wrapping_sub(table.digest()) } else { digest };
         let restored = with_second_pass(|rewinds| {
             if rewinds {
                 file.seek_to_state()?;
             }
-            self.machine.restore(file)
+            with_stored_digest(of_machine, || self.machine.restore(file))
         });
         if let Err(error) = restored {
-            return Ok(Err(LoadError::Machine(error.to_string())));
+            return Ok(Err(error.into()));
         }
 
         self.sessions = table;

@@ -116,7 +116,7 @@ pub(crate) fn restore_snapshot<F: Files>(
         match state.restore(&mut file) {
             Ok(Ok(())) => head = file.head,
             // The file is intact, so no other is tried.
-            Ok(Err(why @ LoadError::Unsupported(_))) => incomplete = Some(why),
+            Ok(Err(why @ (LoadError::Unsupported(_) | LoadError::Ignored(_)))) => incomplete = Some(why),
             Ok(Err(why)) => return Err(refusal(why, file)),
             Err(why) => {
                 incomplete = Some(why.clone());
@@ -128,6 +128,7 @@ pub(crate) fn restore_snapshot<F: Files>(
 
     match incomplete {
         None => Ok((stored, head)),
+        Some(LoadError::Ignored(why)) => Err(ReplicaRestoreError::Ignored { place: place.to_owned(), why }),
         Some(LoadError::Unsupported(why)) => Err(why.into()),
         Some(why) => Err(ReplicaRestoreError::PartlyRestored { place: place.to_owned(), why }),
     }

@@ -18,6 +18,8 @@ pub(crate) enum ReplicaRestoreError {
          start again"
     )]
     PartlyRestored { place: String, why: LoadError },
+    #[error("the snapshot in {place} is intact, but {why}. Keep this directory, since no data is lost")]
+    Ignored { place: String, why: String },
     #[error("removing a snapshot: {0}")]
     RemoveSnapshot(io::Error),
     #[error("entry {index}: {why}")]

@@ -16,9 +16,6 @@ pub(crate) trait DynMachine: Send + 'static {
     /// The number of records in a section of the current state.
     #[cfg(feature = "grpc")]
     fn count_section(&self, section: &str) -> u64;
-    /// The stored fields with values that the last restore ignored.
-    #[cfg(feature = "server")]
-    fn ignored_fields(&self) -> &[String];
 }
 
 impl<S: StateMachine> DynMachine for S {
@@ -47,10 +44,5 @@ impl<S: StateMachine> DynMachine for S {
     #[cfg(feature = "grpc")]
     fn count_section(&self, section: &str) -> u64 {
         S::count_records(&self.view(), section)
-    }
-
-    #[cfg(feature = "server")]
-    fn ignored_fields(&self) -> &[String] {
-        self.fields_ignored_by_restore()
     }
 }

@@ -9,7 +9,7 @@ use crate::node::apply::applier::{Applier, NewApplier};
 use crate::node::apply::replica_error::EntryError;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::state_view::StateView;
-use crate::state_machine::{Changes, StateMachine};
+use crate::state_machine::{Changes, StateMachine, replaying};
 use crate::types::{LogId, Micros};
 
 pub(crate) type AnyReplica = Box<dyn DynReplica>;
@@ -36,7 +36,7 @@ impl<S: StateMachine> DynReplica for ReplicaState<S> {
     }
 
     fn replay(&mut self, entry: EntryRef<'_>, before_us: Micros) -> Result<(), EntryError> {
-        self.apply(entry, before_us, &mut Changes::disabled()).map(drop)
+        replaying(|| self.apply(entry, before_us, &mut Changes::disabled())).map(drop)
     }
 
     fn into_view(self: Box<Self>, applied: (LogId, Micros)) -> (Arc<dyn DynView>, NewApplier) {

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::first_member::{FirstMember, Flags, resolved};
-use super::output::{self, FormatArgs, count, note, say};
+use super::output::{self, FormatArgs, count, say};
 use crate::backup::{BackupLimits, Job, UnreadableState, Verified, verify_file_into};
 use crate::core::Versions;
 use crate::node::recover::NewCluster;
@@ -21,8 +21,7 @@ const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 
 /// Verify a backup file by restoring it into a temporary state.
 ///
-/// Needs no cluster. The exit code is 0 only if the file can be restored. Stored fields that this program ignores are
-/// named, but leave the exit code at 0, since they may be obsolete.
+/// Needs no cluster. The exit code is 0 only if this program can restore the file with all its values.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  conveyor-raft backup verify nightly-1.snapshot")]
 pub(crate) struct FileArgs {
@@ -92,7 +91,7 @@ pub(crate) fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
     args.print(&backup);
     if args.format.json() {
         say!("{}", output::json(&backup.fields())?);
-    } else if backup.ignored.is_empty() {
+    } else {
         say!("All checks passed.");
     }
     Ok(())
@@ -179,22 +178,6 @@ pub(super) fn print_next_steps(data_dir: &Path) {
     );
 }
 
-/// Names the stored fields that the state machine has ignored. A report for programs has them too, so its warning goes
-/// to standard error.
-pub(super) fn warn_of_ignored_fields(fields: &[String], format: &FormatArgs) {
-    if fields.is_empty() {
-        return;
-    }
-
-    let names: Vec<_> = fields.iter().map(|name| format!("`{}`", name.escape_debug())).collect();
-    let warning = format!(
-        "warning: this program ignores stored fields that hold values ({}), so a cluster that it makes from this state \
-         lacks them. Unless they are obsolete, use a program that reads them, under their old names too.",
-        names.join(", ")
-    );
-    if format.json() { note!("{warning}") } else { say!("{warning}") }
-}
-
 /// Names the settings without which no node of a new cluster at these versions starts or joins.
 pub(super) fn print_needed_settings(versions: Versions) {
     if versions.has_large_commands() {
@@ -212,18 +195,15 @@ impl FileArgs {
 
         let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
         let counts = sections.map(|section| (section, machine.count_section(section))).collect();
-        Ok((Backup { verified, counts, ignored: machine.ignored_fields().to_vec() }, replica))
+        Ok((Backup { verified, counts }, replica))
     }
 
-    /// Prints what people need to know. In a format for programs, that is only the warning.
-    fn print(&self, backup: &Backup) {
-        if !self.format.json() {
-            self.print_summary(backup);
+    /// Prints what people need to know, unless the format is one for programs.
+    fn print(&self, Backup { verified: backup, counts }: &Backup) {
+        if self.format.json() {
+            return;
         }
-        warn_of_ignored_fields(&backup.ignored, &self.format);
-    }
 
-    fn print_summary(&self, Backup { verified: backup, counts, .. }: &Backup) {
         let info = &backup.info;
         say!("{}", self.file.display());
         let size = count(backup.size);
@@ -261,8 +241,6 @@ fn explain(host: &Host, error: io::Error) -> Failure {
 struct Backup {
     verified: Verified<()>,
     counts: Vec<(&'static str, u64)>,
-    /// The stored fields with values that the state machine has ignored.
-    ignored: Vec<String>,
 }
 
 impl Backup {
@@ -279,7 +257,6 @@ impl Backup {
             "digest": format!("{:032x}", info.digest),
             "cluster_id": info.cluster.to_string(),
             "feature_level": info.feature_level,
-            "ignored_fields": self.ignored,
         });
         for &(section, records) in &self.counts {
             fields[section] = records.into();

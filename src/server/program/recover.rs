@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
-use super::backup::{print_needed_settings, print_next_steps, warn_of_ignored_fields};
+use super::backup::{print_needed_settings, print_next_steps};
 use super::first_member::Flags;
 use super::output::{self, FormatArgs, count, say};
 use crate::node::recover::{NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
@@ -98,7 +98,6 @@ pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         return run_for_programs(&args, survivor, replica, target);
     }
     print_plan(&survivor.plan);
-    warn_of_ignored_fields(replica.state().machine.ignored_fields(), &args.format);
     if let Some((into, new)) = &target {
         say!("");
         say!("new    {}, node {} of the new cluster {}", into.display(), new.node, new.cluster);
@@ -129,13 +128,7 @@ fn run_for_programs(
     mut replica: AnyReplica,
     target: Option<(PathBuf, NewCluster)>,
 ) -> Result<(), Failure> {
-    let mut plan = plan(&survivor.plan);
-    let ignored = replica.state().machine.ignored_fields();
-    warn_of_ignored_fields(ignored, &args.format);
-    if !ignored.is_empty() {
-        plan["ignored_fields"] = ignored.into();
-    }
-
+    let plan = plan(&survivor.plan);
     let made = match target.filter(|_| !args.dry_run) {
         Some((into, new)) => {
             let first = survivor.found(replica.state(), &into, &new)?;

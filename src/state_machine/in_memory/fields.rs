@@ -2,22 +2,24 @@
 //!
 //! The crate `serde_ignored` cannot do this: it refuses maps with keys such as tuples, and does not show the values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::{replace, take};
 
-use serde::Serialize;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 
 use super::excerpts;
-use super::fingerprint::{self, of_bytes, of_float, of_integer};
+use super::fingerprint::{of_bytes, of_float, of_integer};
+use super::stored_fields::{Position, StoredFields};
 
 /// Deeper values of a state are not followed, so that a deep state needs hardly more stack than without a tracker.
 const DEPTH: usize = 32;
 /// The most fields that are remembered. Within `flatten`, the keys of a map look like fields.
 const FIELDS: usize = 1024;
+/// What a probe puts in place of a scalar: bytes that are not UTF-8, which few types accept.
+const PROBE: &[u8] = b"\xff\xfe\x00probe";
 
 /// How a tracker changes the decoding. A value that was decoded in any mode but `Plain` is not to be used.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
@@ -50,7 +52,7 @@ enum Request {
 #[derive(Default)]
 pub(super) struct Tracker {
     mode: Mode,
-    /// The input is a request. Its nesting is bounded, and nobody asks for its buffered fields.
+    /// The input is a request. Its nesting is bounded.
     is_request: bool,
     /// The name of the innermost struct, which is the value of its `tag`.
     struct_name: &'static str,
@@ -62,12 +64,12 @@ pub(super) struct Tracker {
     /// An enum has been requested, and the decoder has not come to its variant.
     awaits_variant: bool,
     ignoring: bool,
-    /// The hash of a scalar that is not empty in the current value, if that is ignored or buffered. Otherwise 0.
-    sample: u64,
-    /// The paths of ignored fields, and whether any of their values was not empty.
-    ignored: BTreeMap<String, bool>,
-    /// The path and a sample of each buffered field, by the hash of its name.
-    buffered: BTreeMap<u64, (String, u64)>,
+    within_key: bool,
+    /// The ignored value is the tag of its struct.
+    is_tag: bool,
+    /// The paths of ignored fields.
+    ignored: BTreeSet<String>,
+    pub(super) stored: StoredFields,
     /// Whether a value was buffered or too deep to follow, so that `ignored` may lack fields.
     pub(super) is_incomplete: bool,
 }
@@ -78,8 +80,12 @@ impl Tracker {
         Self { mode, is_request: true, ..Self::default() }
     }
 
+    pub(super) fn with_fields(stored: StoredFields) -> Self {
+        Self { stored, ..Self::default() }
+    }
+
     pub(super) fn follow<X>(&mut self, inner: X) -> Tracked<'_, X> {
-        Tracked { inner, start: self.path.len(), tracker: self }
+        Tracked { inner, start: self.path.len(), field: self.stored.at, tracker: self }
     }
 
     /// The field at which decoding has failed with `message`. It is empty for the state as a whole.
@@ -91,35 +97,17 @@ impl Tracker {
 
     /// The paths of the fields that were ignored, whatever their values.
     pub(super) fn ignored_paths(&self) -> impl Iterator<Item = &str> {
-        self.ignored.keys().map(String::as_str)
-    }
-
-    /// The stored fields that `state` has ignored, and whether each held more than empty values.
-    ///
-    /// No decoder sees what serde drops from its buffer. Such a field counts as ignored if the state has neither its
-    /// name nor its sample. With an `alias` it has the sample.
-    pub(super) fn ignored_by(mut self, state: &impl Serialize) -> BTreeMap<String, bool> {
-        let sought = self.buffered.iter().flat_map(|(name, (_, sample))| [*name, *sample]);
-        let mut absent: BTreeSet<u64> = sought.collect();
-        let mut observer = |hash| {
-            absent.remove(&hash);
-            !absent.is_empty()
-        };
-        if !self.buffered.is_empty() && fingerprint::of(state, &mut observer).is_some() {
-            for (name, (path, sample)) in self.buffered {
-                if absent.contains(&name) && absent.contains(&sample) {
-                    self.ignored.insert(path, true);
-                }
-            }
-        }
-        self.ignored
+        self.ignored.iter().map(String::as_str)
     }
 
     #[inline]
     fn begin(&mut self, request: Request) {
         let is_key = take(&mut self.at_key) && request == Request::Any;
         self.request = if is_key { Request::Key } else { request };
-        self.is_incomplete |= self.request == Request::Any;
+        if self.request == Request::Any {
+            self.is_incomplete = true;
+            self.stored.begin_samples();
+        }
     }
 
     /// Whether to pass an unsigned number on as a signed one. A derived `Deserialize` takes only the former for a name,
@@ -134,15 +122,22 @@ impl Tracker {
     }
 
     fn scalar(&mut self, hash: impl FnOnce() -> u64) {
-        if self.sample == 0 && (self.ignoring || self.request == Request::Any) {
-            self.sample = hash();
+        if self.ignoring || self.request == Request::Any {
+            self.stored.sample(!self.ignoring, hash);
         }
     }
 
     #[inline]
     fn text(&mut self, text: &str) {
         match self.request {
-            Request::Name | Request::Key => self.path.extend([".", text]),
+            Request::Name | Request::Key => {
+                self.path.extend([".", text]);
+                self.stored.enter(text, self.request == Request::Key);
+            }
+            // A name is no value, because a struct of empty fields is empty.
+            _ if self.ignoring && self.within_key && may_be_name(text) => {}
+            // Nor is a tag, even if its struct is obsolete and so not written again.
+            _ if self.ignoring && !text.is_empty() && text == self.struct_name => self.is_tag = true,
             _ => self.scalar(|| of_bytes(text)),
         }
     }
@@ -156,30 +151,20 @@ impl Tracker {
 
     fn note_ignored(&mut self) {
         // A struct writes its tag and never reads it. The type of a query cannot show that, since it is never encoded.
-        if self.is_request && self.sample != 0 && self.sample == of_bytes(self.struct_name) {
-            self.sample = 0;
+        if take(&mut self.is_tag) {
             return;
         }
 
         let path = excerpts::of_path(self.path.trim_start_matches('.'));
-        let filled = take(&mut self.sample) != 0;
-        if let Some(any) = self.ignored.get_mut(&*path) {
-            *any |= filled;
-        } else if self.ignored.len() < FIELDS {
-            self.ignored.insert(path.into_owned(), filled);
+        if self.ignored.len() < FIELDS && !self.ignored.contains(&*path) {
+            self.ignored.insert(path.into_owned());
         }
     }
+}
 
-    /// Notes the field whose name follows the dot at `start` of the path.
-    fn note_buffered(&mut self, start: usize) {
-        if let Some(name) = self.path.get(start + 1..)
-            && !self.is_request
-            && self.buffered.len() < FIELDS
-        {
-            let field = || (excerpts::of_path(self.path.trim_start_matches('.')).into_owned(), self.sample);
-            self.buffered.entry(of_bytes(name)).or_insert_with(field);
-        }
-    }
+/// An ignored struct is stored like a map, so only its keys can tell them apart.
+fn may_be_name(key: &str) -> bool {
+    !key.starts_with(char::is_numeric) && key.chars().all(|letter| letter.is_alphanumeric() || "_-".contains(letter))
 }
 
 /// A decoder, a visitor or one of the types between them, which reports to a [`Tracker`].
@@ -188,6 +173,8 @@ pub(super) struct Tracked<'t, X> {
     tracker: &'t mut Tracker,
     /// The length of the path to this value.
     start: usize,
+    /// The stored field that this value belongs to.
+    field: Position,
 }
 
 macro_rules! requests {
@@ -319,10 +306,13 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
         let Self { inner, tracker, .. } = self;
         tracker.begin(Request::Typed);
+        tracker.stored.begin_samples();
         let nested = replace(&mut tracker.ignoring, true);
         let value = inner.deserialize_ignored_any(tracker.follow(visitor));
         tracker.ignoring = nested;
-        if !nested {
+        if nested {
+            tracker.is_tag = false;
+        } else {
             tracker.note_ignored();
         }
         value
@@ -338,6 +328,9 @@ macro_rules! visits {
         fn $method<E: Error>(self, $value: $type) -> Result<X::Value, E> {
             let $tracker = self.tracker;
             $note;
+            if $tracker.stored.take_probe() {
+                return self.inner.visit_bytes(PROBE);
+            }
             self.inner.$method($value)
         }
     )*};
@@ -348,6 +341,7 @@ macro_rules! unsigned_visits {
         fn $method<E: Error>(self, value: $type) -> Result<X::Value, E> {
             self.tracker.scalar(|| of_integer(value));
             match i64::try_from(i128::from(value)) {
+                _ if self.tracker.stored.take_probe() => self.inner.visit_bytes(PROBE),
                 Ok(signed) if self.tracker.signs_numbers() => self.inner.visit_i64(signed),
                 _ => self.inner.$method(value),
             }
@@ -367,6 +361,7 @@ macro_rules! descents {
             self.tracker.depth -= 1;
             if value.is_ok() {
                 self.tracker.path.truncate(self.start);
+                self.tracker.stored.at = self.field;
             }
             value
         }
@@ -381,8 +376,9 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Tracked<'_, X> {
     }
 
     visits! { |tracker, value| tracker.scalar(|| of_integer(value));
-        visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128) visit_bool(bool)
+        visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128)
     }
+    visits! { |tracker, value| if value { tracker.scalar(|| of_integer(value)) }; visit_bool(bool) }
     unsigned_visits! { visit_u8(u8) visit_u16(u16) visit_u32(u32) visit_u64(u64) }
     visits! { |tracker, value| tracker.scalar(|| of_integer(value.cast_signed())); visit_u128(u128) }
     visits! { |tracker, value| tracker.scalar(|| of_float(value)); visit_f32(f32) visit_f64(f64) }
@@ -430,25 +426,23 @@ impl<'de, X: MapAccess<'de>> MapAccess<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, X::Error> {
-        // A key is no sample, because a struct of empty fields is empty.
-        let sample = take(&mut self.tracker.sample);
+        let within_key = replace(&mut self.tracker.within_key, true);
         self.tracker.at_key = true;
         let key = self.inner.next_key_seed(self.tracker.follow(seed));
         self.tracker.at_key = false;
-        self.tracker.sample = sample;
+        self.tracker.within_key = within_key;
         key
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, X::Error> {
         let tracker = &mut *self.tracker;
-        let earlier = take(&mut tracker.sample);
-        let value = self.inner.next_value_seed(tracker.follow(seed))?;
-        if tracker.sample == 0 {
-            tracker.sample = earlier;
-        } else if tracker.request == Request::Any {
-            tracker.note_buffered(self.start);
+        if tracker.path.len() == self.start && !tracker.ignoring {
+            // The key was no name.
+            tracker.stored.enter("", tracker.request == Request::Key);
         }
+        let value = self.inner.next_value_seed(tracker.follow(seed))?;
         tracker.path.truncate(self.start);
+        tracker.stored.at = self.field;
         Ok(value)
     }
 

@@ -14,8 +14,23 @@ const SOME: u64 = 1;
 /// Keeps a float apart from the integer with the same bits.
 const FLOAT: u64 = 2;
 
-/// Gets the hash of each name and each scalar, and returns whether to continue.
-pub(crate) type Observer<'a> = &'a mut dyn FnMut(u64) -> bool;
+/// Gets each part of a value, and returns whether to continue.
+pub(crate) type Observer<'a> = &'a mut dyn FnMut(Seen) -> bool;
+
+/// A part of a value. Names, keys and scalars are given by their hashes.
+#[derive(Clone, Copy, Debug)]
+pub enum Seen {
+    Scalar(u64),
+    None,
+    /// The value of a field or a variant begins.
+    Field(u64),
+    /// The value of a map's entry begins.
+    Key(u64),
+    /// The latest of these values ends.
+    End,
+    /// A field that `skip_serializing_if` leaves out.
+    Skipped(u64),
+}
 
 /// The hash of a state, and what else the pass over it has found.
 #[derive(Debug, Default)]
@@ -75,21 +90,32 @@ type Hashed = Result<u64, Error>;
 
 impl<'a> Hasher<'a> {
     #[inline]
-    fn observe(&mut self, hash: u64) -> Hashed {
-        if (self.observer)(hash) { Ok(hash) } else { Err(Error::custom("cancelled")) }
+    fn observe(&mut self, seen: Seen) -> Result<(), Error> {
+        if (self.observer)(seen) { Ok(()) } else { Err(Error::custom("cancelled")) }
     }
 
     #[inline]
     fn scalar(&mut self, hash: u64) -> Hashed {
         self.found.scalars += 1;
-        self.observe(hash)
+        self.observe(Seen::Scalar(hash)).map(|()| hash)
+    }
+
+    /// A 128-bit integer is stored as bytes, so an observer gets it in both forms.
+    fn wide(&mut self, value: i128) -> Hashed {
+        self.observe(Seen::Scalar(of_bytes(value.to_be_bytes())))?;
+        self.scalar(of_integer(value))
     }
 
     /// Begins a value that has parts. `variant` is empty unless it belongs to an enum.
     #[inline]
     fn begin<'h>(&'h mut self, variant: &str) -> Result<Parts<'h, 'a>, Error> {
         self.depth += 1;
-        Ok(Parts { sum: self.observe(of_bytes(variant))?, key: 0, hasher: self })
+        let sum = of_bytes(variant);
+        let is_variant = !variant.is_empty();
+        if is_variant {
+            self.observe(Seen::Field(sum))?;
+        }
+        Ok(Parts { sum, key: 0, is_variant, hasher: self })
     }
 }
 
@@ -130,17 +156,14 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
         serialize_i16(value: i16) => of_integer(value);
         serialize_i32(value: i32) => of_integer(value);
         serialize_i64(value: i64) => of_integer(value);
-        serialize_i128(value: i128) => of_integer(value);
         serialize_u16(value: u16) => of_integer(value);
         serialize_u32(value: u32) => of_integer(value);
         serialize_u64(value: u64) => of_integer(value);
-        serialize_u128(value: u128) => of_integer(value.cast_signed());
         serialize_f32(value: f32) => of_float(value);
         serialize_f64(value: f64) => of_float(value);
         serialize_char(value: char) => of_bytes(value.encode_utf8(&mut [0; 4]));
         serialize_str(value: &str) => of_bytes(value);
         serialize_bytes(value: &[u8]) => of_bytes(value);
-        serialize_none() => 0;
         serialize_unit() => 0;
         serialize_unit_struct(_: Name) => 0;
         serialize_unit_variant(_: Name, _: u32, variant: Name) => of_bytes(variant);
@@ -158,7 +181,22 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
 
     #[inline]
     fn serialize_u8(self, value: u8) -> Hashed {
-        self.observe(of_integer(value))
+        let hash = of_integer(value);
+        self.observe(Seen::Scalar(hash)).map(|()| hash)
+    }
+
+    fn serialize_i128(self, value: i128) -> Hashed {
+        self.wide(value)
+    }
+
+    fn serialize_u128(self, value: u128) -> Hashed {
+        self.wide(value.cast_signed())
+    }
+
+    #[inline]
+    fn serialize_none(self) -> Hashed {
+        self.found.scalars += 1;
+        self.observe(Seen::None).map(|()| 0)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
@@ -170,7 +208,10 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, variant: Name, value: &T) -> Hashed {
-        Ok(pair(self.observe(of_bytes(variant))?, value.serialize(self)?))
+        let name = of_bytes(variant);
+        self.observe(Seen::Field(name))?;
+        let hash = value.serialize(&mut *self)?;
+        self.observe(Seen::End).map(|()| pair(name, hash))
     }
 }
 
@@ -180,6 +221,7 @@ struct Parts<'h, 'a> {
     sum: u64,
     /// The hash of the current key of a map, the position in a tuple, or 0 in a sequence.
     key: u64,
+    is_variant: bool,
 }
 
 impl Parts<'_, '_> {
@@ -192,6 +234,12 @@ impl Parts<'_, '_> {
         let hash = value.serialize(&mut *self.hasher)?;
         self.sum = self.sum.wrapping_add(pair(self.key, hash));
         Ok(())
+    }
+
+    fn entry(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.hasher.observe(Seen::Key(self.key))?;
+        self.element(value)?;
+        self.hasher.observe(Seen::End)
     }
 
     fn unless_empty(&mut self, value: &(impl Serialize + ?Sized)) -> Hashed {
@@ -208,17 +256,18 @@ impl Parts<'_, '_> {
     }
 
     fn named(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        self.key = self.hasher.observe(of_bytes(name))?;
+        self.key = of_bytes(name);
+        self.hasher.observe(Seen::Field(self.key))?;
         let hash = self.unless_empty(value)?;
         if self.hasher.depth == 1 {
             self.hasher.found.fields.push((name, hash));
         }
-        Ok(())
+        self.hasher.observe(Seen::End)
     }
 }
 
 macro_rules! parts {
-    ($($kind:ident: $($method:ident($($name:ident)?) => $add:ident),*;)*) => {$(
+    ($($kind:ident: $($method:ident($($name:ident)?) => $add:ident),* $(| $skip:ident)?;)*) => {$(
         impl ser::$kind for Parts<'_, '_> {
             type Ok = u64;
             type Error = Error;
@@ -227,9 +276,16 @@ macro_rules! parts {
                 self.$add($($name,)? value)
             })*
 
+            $(fn $skip(&mut self, name: Name) -> Result<(), Error> {
+                self.hasher.observe(Seen::Skipped(of_bytes(name)))
+            })?
+
             #[inline]
             fn end(self) -> Hashed {
                 self.hasher.depth -= 1;
+                if self.is_variant {
+                    self.hasher.observe(Seen::End)?;
+                }
                 Ok(self.sum)
             }
         }
@@ -238,10 +294,10 @@ macro_rules! parts {
 
 parts! {
     SerializeSeq: serialize_element() => element;
-    SerializeMap: serialize_key() => key, serialize_value() => element;
+    SerializeMap: serialize_key() => key, serialize_value() => entry;
     SerializeTuple: serialize_element() => positional;
     SerializeTupleStruct: serialize_field() => positional;
     SerializeTupleVariant: serialize_field() => positional;
-    SerializeStruct: serialize_field(name) => named;
-    SerializeStructVariant: serialize_field(name) => named;
+    SerializeStruct: serialize_field(name) => named | skip_field;
+    SerializeStructVariant: serialize_field(name) => named | skip_field;
 }

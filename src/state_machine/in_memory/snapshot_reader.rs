@@ -4,6 +4,8 @@
 //! Other types must not pay for that memory, and only a failure tells which kind a type is. So every snapshot is
 //! streamed first. After a failure in its head, which is kept, the rest is appended and decoding begins again. After a
 //! later failure the caller has to supply the snapshot again: see [`with_second_pass`].
+//!
+//! The same happens if a value seems to be lost in serde's buffer, since only further decodings can tell.
 
 use std::fmt::Display;
 use std::io::{self, BufReader, Read};
@@ -12,9 +14,12 @@ use std::marker::PhantomData;
 use rmp_serde::Deserializer;
 use rmp_serde::config::SerializerConfig;
 use rmp_serde::decode::ReadSlice;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
+use super::losses::{confirmed, refusal};
+use super::stored_fields::{Counted, Loss, StoredFields};
 use super::{STATE_DEPTH, Unreadable, read_with};
 
 /// The bytes that are kept while a snapshot is streamed. They serve callers that cannot rewind their input.
@@ -23,7 +28,7 @@ const HEAD: u64 = 1 << 20;
 /// Ends the error that asks for a second pass. It is a text, because a host's own state machine that wraps an
 /// `InMemory` may pass on nothing else.
 pub(super) const SECOND_PASS: &str =
-    "if the state's type borrows from its input, call `restore` again with the same snapshot";
+    "to decode the state from memory, which may succeed, call `restore` again with the same snapshot";
 
 /// How a snapshot is read.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +39,7 @@ pub(super) enum Pass {
     Whole,
 }
 
-type Decoded<T> = Result<(T, Tracker), (io::ErrorKind, Unreadable)>;
+type Decoded<T> = Result<T, (io::ErrorKind, Unreadable)>;
 
 /// Calls `restore`, and once more if a serde state asks for that. Its argument says whether it has to rewind its input.
 /// Both calls must restore the same state machine.
@@ -45,17 +50,28 @@ pub(crate) fn with_second_pass<T, E: Display>(mut restore: impl FnMut(bool) -> R
     }
 }
 
-pub(super) fn read_state<T: DeserializeOwned>(from: &mut dyn Read, pass: Pass) -> Decoded<T> {
+/// Decodes a state, unless it would have one of the `counted` losses.
+pub(super) fn read_state<T: Serialize + DeserializeOwned>(
+    from: &mut dyn Read,
+    pass: Pass,
+    counted: Counted,
+) -> Decoded<T> {
     let unread = |error: io::Error| (error.kind(), Unreadable::as_a_whole(error));
+    let unless_lost = |state, lost: Vec<Loss>| {
+        if lost.is_empty() { Ok(state) } else { Err((io::ErrorKind::InvalidData, refusal(&lost, counted))) }
+    };
+
     let mut bytes = Vec::new();
     if matches!(pass, Pass::Streamed) {
         from.take(HEAD).read_to_end(&mut bytes).map_err(unread)?;
         // The limit only counts what is read behind the head.
         let mut rest = from.take(u64::MAX);
         let stream = BufReader::new(bytes.as_slice().chain(&mut rest));
-        let (kind, mut why) = match decode(Deserializer::new(stream)) {
+        let (kind, mut why) = match decode::<T>(Deserializer::new(stream), counted) {
+            Ok((state, lost)) if lost.iter().all(|loss| loss.probe.is_none()) => return unless_lost(state, lost),
+            Ok(_) => (io::ErrorKind::InvalidData, Unreadable::as_a_whole("some stored values are not written again")),
             Err((kind, why)) if may_borrow(kind, &why) => (kind, why),
-            decoded => return decoded,
+            Err(failed) => return Err(failed),
         };
         if rest.limit() != u64::MAX {
             why.needs_second_pass = true;
@@ -64,7 +80,9 @@ pub(super) fn read_state<T: DeserializeOwned>(from: &mut dyn Read, pass: Pass) -
     }
 
     from.read_to_end(&mut bytes).map_err(unread)?;
-    decode(Deserializer::from_read_ref(&bytes))
+    let (state, lost) = decode::<T>(Deserializer::from_read_ref(&bytes), counted)?;
+    let lost = confirmed(&bytes, &state, lost);
+    unless_lost(state, lost)
 }
 
 /// Whether the same bytes might decode from a slice. `untagged` and a type's own errors hide what it has asked for, so
@@ -75,13 +93,17 @@ fn may_borrow(kind: io::ErrorKind, error: &Unreadable) -> bool {
     kind == io::ErrorKind::InvalidData && !has_other_cause
 }
 
-fn decode<'de, T: DeserializeOwned>(
+fn decode<'de, T: Serialize + DeserializeOwned>(
     deserializer: Deserializer<impl ReadSlice<'de>, impl SerializerConfig>,
-) -> Decoded<T> {
-    let mut tracker = Tracker::default();
+    counted: Counted,
+) -> Decoded<(T, Vec<Loss>)> {
+    let mut tracker = Tracker::with_fields(StoredFields::new());
     let deserializer = deserializer.with_human_readable();
-    match read_with(tracker.follow(PhantomData), deserializer, STATE_DEPTH) {
-        Ok(state) => Ok((state, tracker)),
+    match read_with(tracker.follow(PhantomData::<T>), deserializer, STATE_DEPTH) {
+        Ok(state) => {
+            let lost = tracker.stored.losses(&state, counted);
+            Ok((state, lost))
+        }
         Err(error) => {
             let why = error.to_string();
             let field = tracker.failed_field(&why).escape_debug().to_string();

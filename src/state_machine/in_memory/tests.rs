@@ -1,4 +1,4 @@
-//! Fingerprints, the fields that a restore names, and the adapter's digest.
+//! Fingerprints, the fields at which a restore fails, and the adapter's digest.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -65,12 +65,14 @@ impl SerdeStateMachine for State {
     }
 }
 
-/// Restores a state that has one field, and returns the ignored fields.
-fn restore(field: &str, value: impl Serialize) -> Result<String, RestoreError> {
+/// Restores a state that has one field. Returns the first field for whose values that is refused, if any.
+fn restore(field: &str, value: impl Serialize) -> Result<String, String> {
     let (mut bytes, mut machine) = (Vec::new(), InMemory::<State>::default());
     write(&BTreeMap::from([(field, value)]), &mut bytes).expect("written");
-    machine.restore(&mut &*bytes)?;
-    Ok(machine.fields_ignored_by_restore().join(" "))
+    match machine.restore(&mut &*bytes).map_err(|why| why.to_string()) {
+        Err(why) if why.contains("would ignore") => Ok(why.split('`').nth(1).expect("a field").to_owned()),
+        other => other.map(|()| String::new()),
+    }
 }
 
 #[test]
@@ -119,7 +121,7 @@ fn different_values_have_different_fingerprints() {
 }
 
 #[test]
-fn a_restore_names_ignored_fields_that_held_values() {
+fn a_restore_refuses_ignored_fields_that_held_values() {
     let empty = json!({"a": 0, "b": "", "c": [], "d": null, "e": false, "f": [0.0]});
     for (field, value, lost) in [
         ("mobile", json!("123"), true),
@@ -144,6 +146,8 @@ fn a_restore_names_ignored_fields_that_held_values() {
     assert_eq!(restore("sum", 0_u128).expect("restored"), "");
     assert_eq!(restore("sum", 1_u128).expect("restored"), "sum");
     assert_eq!(restore("old", json!({"a": 1, "b": 0})).expect("restored"), "old");
+    assert_eq!(restore("balances", BTreeMap::from([(7, 0)])).expect("restored"), "balances");
+    assert_eq!(restore("balances", json!({"ann@example.com": 0})).expect("restored"), "balances");
 }
 
 #[test]
@@ -152,7 +156,7 @@ fn an_error_in_decoding_names_the_field() {
         (json!(["Ann", {"One": {"phone": "1"}}]), "`plain.One.name`"),
         (json!([{"Named": {"age": "old"}}]), "`plain.Named.age`"),
     ] {
-        let why = restore("plain", value).expect_err("refused").to_string();
+        let why = restore("plain", value).expect_err("refused");
         assert!(why.contains(path), "{why}");
     }
 }

@@ -1,0 +1,233 @@
+//! Which differences between the stored fields and a program's types lose values.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine, with_second_pass};
+
+/// A state of version 1 that is a `T`, as its commands are.
+#[derive(Clone, Serialize, Deserialize)]
+struct Any<T>(Option<T>);
+
+trait Stored: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
+impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Stored for T {}
+
+impl<T: Stored> SerdeStateMachine for Any<T> {
+    type Command = T;
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, _: T) {}
+}
+
+/// The fields that a refusal names.
+fn named(result: Result<(), impl ToString>) -> String {
+    let Err(why) = result.map_err(|why| why.to_string()) else {
+        return String::new();
+    };
+    let (_, rest) = why.split_once("stored values (").expect(&why);
+    rest.split_once(')').expect(&why).0.replace('`', "")
+}
+
+/// Restores what a program of this version has stored.
+fn lost_from<T: Stored>(writer: u128, stored: &impl Serialize) -> String {
+    let bytes = to_bytes(stored).expect("encoded");
+    let mut machine = InMemory::new(Any::<T>(None));
+    let restore = || with_second_pass(|_| machine.restore(&mut &*bytes));
+    let restored = with_stored_digest((writer - 1) << DIGEST_BITS, restore);
+    assert_eq!(machine.view().0.is_some(), restored.is_ok());
+    named(restored)
+}
+
+fn lost<T: Stored>(stored: &impl Serialize) -> String {
+    lost_from::<T>(1, stored)
+}
+
+fn lost_in_replay<T: Stored>(stored: &Value) -> String {
+    let bytes = to_bytes(stored).expect("encoded");
+    let decode = || InMemory::<Any<T>>::decode(&bytes).map(drop);
+    decode().expect("a live entry is not checked");
+    named(replaying(decode))
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(tag = "type")]
+struct Order {
+    amount: u64,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct User {
+    name: String,
+    tel: Option<Value>,
+    #[serde(alias = "mail")]
+    email: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<u8>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged<T> {
+    One(T),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Flat<T> {
+    #[serde(flatten)]
+    inner: T,
+}
+
+fn tagged(mut value: Value) -> Value {
+    value["kind"] = "One".into();
+    value
+}
+
+/// Expects the same verdict on a struct that is read directly, and through serde's buffer.
+macro_rules! assert_in_each_form {
+    ($check:ident::<$type:ty>($($argument:expr,)* => $stored:expr), $expected:expr) => {
+        let stored: Value = $stored;
+        assert_eq!($check::<$type>($($argument,)* &stored), $expected, "{stored}");
+        assert_eq!($check::<Flat<$type>>($($argument,)* &stored), $expected, "flattened {stored}");
+        assert_eq!($check::<Tagged<$type>>($($argument,)* &tagged(stored.clone())), $expected, "tagged {stored}");
+    };
+}
+
+#[test]
+fn a_field_that_is_written_again_with_its_value_is_not_lost() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Shop {
+        #[serde(alias = "sales")]
+        orders: BTreeMap<String, Order>,
+        #[serde(skip_deserializing, default = "seven")]
+        limit: u128,
+    }
+    fn seven() -> u128 {
+        7
+    }
+
+    let order = json!({"type": "Order", "amount": 1});
+    assert_in_each_form!(lost::<Order>(=> order.clone()), "");
+    // A key of a map may equal the name of a field.
+    let orders = json!({"amount": order, "type": order});
+    assert_eq!(lost::<Shop>(&json!({"orders": orders})), "");
+    assert_eq!(lost::<Shop>(&json!({"sales": orders})), "");
+    assert_eq!(lost::<Shop>(&Shop { limit: 7, ..Shop::default() }), "");
+
+    assert_eq!(lost::<Shop>(&Shop { limit: 8, ..Shop::default() }), "limit");
+    assert_in_each_form!(lost::<Order>(=> json!({"type": "Refund", "amount": 1})), "type");
+    assert_eq!(lost::<Shop>(&json!({"sales": {"a": {"amount": 1, "note": "b"}}})), "sales.note");
+}
+
+#[test]
+fn a_large_state_with_tags_and_aliases_is_restored_in_one_pass() {
+    let user = tagged(json!({"name": "a".repeat(2 << 20), "mail": "b"}));
+    let bytes = to_bytes(&(user, Order { amount: 1 })).expect("encoded");
+    InMemory::new(Any::<(Tagged<User>, Order)>(None)).restore(&mut &*bytes).expect("restored");
+}
+
+#[test]
+fn an_obsolete_field_that_keeps_its_type_is_not_lost() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Shop {
+        name: String,
+        #[serde(skip_serializing, rename = "orders")]
+        _orders: Vec<Order>,
+    }
+
+    for len in [1, 2 << 20] {
+        let orders = json!([{"type": "Order", "amount": 5}]);
+        assert_eq!(lost::<Shop>(&json!({"name": "a".repeat(len), "orders": orders})), "");
+        let mut stored = tagged(json!({"name": "a".repeat(len), "orders": orders}));
+        assert_eq!(lost::<Tagged<Shop>>(&stored), "");
+        stored["bills"] = orders;
+        assert_eq!(lost::<Tagged<Shop>>(&stored), "bills");
+    }
+}
+
+#[test]
+fn a_value_that_is_converted_in_a_buffer_is_not_lost() {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Either {
+        New { cents: u64 },
+        Old { euros: u64 },
+    }
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "Either")]
+    struct Price {
+        cents: u64,
+    }
+    impl From<Either> for Price {
+        fn from(price: Either) -> Self {
+            match price {
+                Either::New { cents } => Self { cents },
+                Either::Old { euros } => Self { cents: euros * 100 },
+            }
+        }
+    }
+
+    assert_eq!(lost::<Vec<Price>>(&json!([{"euros": 3}, {"cents": 4}])), "");
+    assert_eq!(lost::<Vec<Price>>(&json!([{"euros": 3, "tax": 4}])), "tax");
+}
+
+#[test]
+fn a_value_is_lost_although_another_field_has_the_same() {
+    assert_in_each_form!(lost::<User>(=> json!({"name": "ann", "nick": "ann"})), "nick");
+}
+
+#[test]
+fn a_recursive_type_does_not_hide_a_later_field() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Tree {
+        a: Option<Box<Tree>>,
+        b: Option<Box<Tree>>,
+        c: Option<Box<Tree>>,
+    }
+    let leaf = Tree { a: None, b: None, c: None };
+    let tree = (0..10).fold(leaf, |inner, _| {
+        let inner = Some(Box::new(inner));
+        Tree { a: inner.clone(), b: inner.clone(), c: inner }
+    });
+    assert_eq!(lost::<(Tree, User)>(&(tree, json!({"phone": "1"}))), "phone");
+}
+
+#[test]
+fn a_newer_program_may_add_fields_but_not_rename_them() {
+    let added = json!({"name": "ann", "tel": null, "email": "", "limit": 10});
+    assert_in_each_form!(lost_from::<User>(2, => added.clone()), "");
+    assert_in_each_form!(lost_from::<User>(1, => added.clone()), "limit");
+
+    let with_alias = json!({"name": "ann", "tel": null, "mail": "a", "limit": 10});
+    assert_in_each_form!(lost_from::<User>(2, => with_alias), "");
+    assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "a"})), "phone");
+
+    // Another struct lacks the field.
+    let apart = json!({"a": [added], "b": [{"name": "bob"}]});
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Both {
+        a: Vec<User>,
+        b: Vec<User>,
+    }
+    assert_eq!(lost_from::<Both>(2, &apart), "");
+}
+
+#[test]
+fn a_replay_stops_only_at_a_renamed_field_with_a_value() {
+    for (stored, expected) in [
+        (json!({"name": "ann", "email": "", "phone": "1"}), "phone"),
+        (json!({"name": "ann", "email": "", "phone": 0}), "phone"),
+        (json!({"name": "ann", "email": "", "phone": {"home": [1]}}), "phone"),
+        (json!({"name": "ann", "email": "", "phone": null}), ""),
+        (json!({"name": "ann", "email": "", "urgent": false}), ""),
+        (json!({"name": "ann", "email": "", "tel": null, "limit": 10, "retries": 0}), ""),
+        (json!({"name": "ann", "mail": "a", "tel": null, "limit": 10}), ""),
+        (json!({"name": "ann"}), ""),
+    ] {
+        assert_in_each_form!(lost_in_replay::<User>(=> stored), expected);
+    }
+}
