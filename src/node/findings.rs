@@ -6,9 +6,6 @@ use std::collections::BTreeMap;
 use crate::core::AdviceSubject;
 use crate::types::{LogIndex, NodeId};
 
-/// The most fields that one sentence names.
-const NAMED: usize = 8;
-
 /// The checks that a user can turn off.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SerdeChecks {
@@ -28,7 +25,6 @@ pub(crate) enum Check {
     States,
     Versions,
     Address,
-    Restore,
     ReadBack,
     Digests,
     Fingerprints,
@@ -37,7 +33,7 @@ pub(crate) enum Check {
 }
 
 /// The first of the checks of this node's own state. Those before it concern its place in the cluster.
-const FIRST_OF_STATE: Check = Check::Restore;
+const FIRST_OF_STATE: Check = Check::ReadBack;
 
 /// What a check has found. New texts should have no semicolon, which separates the parts of a status's advice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,19 +57,6 @@ pub(crate) enum Finding {
          update {node} --address {advertised}`"
     )]
     OtherAddress { node: NodeId, advertised: String, configured: String },
-    #[error(
-        "the restore ignored stored fields that held values{}, so this node's state lacks them: if they were renamed, \
-         restart it with a program that reads both names, before its next snapshot. If they are obsolete, a snapshot \
-         and a restart end this advice",
-        fields(.0)
-    )]
-    Ignored(Vec<String>),
-    #[error(
-        "a snapshot reads back as another state{}, so this node will differ after a restart: look in the state's \
-         types for nested options, a null in an option, untagged enums and skipped fields",
-        fields(.0)
-    )]
-    ReadsBackChanged(Vec<String>),
     #[error(
         "the newest snapshot was not read back, because memory lacks the room for a second copy of the state: \
          add memory, or turn the check off with `NodeBuilder::read_back_snapshots`"
@@ -172,16 +155,6 @@ impl Findings {
 fn digests_of(digests: &[(NodeId, u128)]) -> String {
     let all: Vec<_> = digests.iter().map(|(node, digest)| format!("node {node} has {digest:032x}")).collect();
     all.join(", ")
-}
-
-fn fields(names: &[String]) -> String {
-    let quoted = names.iter().map(|name| format!("`{}`", name.escape_debug()));
-    let list = quoted.take(NAMED).collect::<Vec<_>>().join(", ");
-    match names.len() {
-        0 => list,
-        1..=NAMED => format!(" ({list})"),
-        all => format!(" ({list} and {} more)", all - NAMED),
-    }
 }
 
 fn nodes(ids: &[NodeId]) -> String {

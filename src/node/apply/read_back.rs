@@ -32,7 +32,7 @@ pub(super) fn fingerprint(
 /// Checks the snapshots of one node.
 pub(super) struct ReadBack {
     memory: fn() -> Option<Memory>,
-    /// Why the last snapshot that was read could not be decoded.
+    /// Why the last snapshot that was read could not be used.
     unreadable: Option<Unreadable>,
 }
 
@@ -84,16 +84,18 @@ impl ReadBack {
         };
 
         let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
-        let changed = before.zip(after).filter(|(before, after)| before.hash != after.hash);
-        Ok(changed.map(|(before, after)| {
-            let [before, after] = [before, after].map(|found| BTreeSet::from_iter(found.fields));
-            let mut names: Vec<_> = (&before ^ &after).iter().map(|field| field.0.to_owned()).collect();
-            names.dedup();
-            Finding::ReadsBackChanged(names)
-        }))
+        // A shutdown may have cancelled a fingerprint.
+        pace(0)?;
+        let Some((before, after)) = before.zip(after).filter(|(before, after)| before.hash != after.hash) else {
+            return Ok(None);
+        };
+
+        let [before, after] = [before, after].map(|found| BTreeSet::from_iter(found.fields));
+        let field = before.symmetric_difference(&after).next().map_or("", |(name, _)| name);
+        Err(io::Error::other(self.unreadable.insert(Unreadable::changed(field.to_owned())).clone()))
     }
 
-    /// A lack of memory lets no snapshot pass after one that could not be decoded.
+    /// A lack of memory lets no snapshot pass after one that could not be used.
     fn skip(&self) -> io::Result<Option<Finding>> {
         match &self.unreadable {
             Some(why) => Err(io::Error::other(why.clone())),

@@ -18,7 +18,7 @@ pub(super) struct UnreadableSnapshots {
 
 impl UnreadableSnapshots {
     pub(super) fn new(node: NodeLabels) -> Self {
-        describe_gauge!(NAME, "1 while new snapshots cannot be decoded at this field");
+        describe_gauge!(NAME, "1 while new snapshots cannot be decoded, or read back changed, at this field");
         let gauge = gauge!(NAME, &node.with(&[("field", "")]));
         Self { node, gauge, failures: 0 }
     }

@@ -142,8 +142,8 @@ impl NodeBuilder {
     }
 
     /// Decodes each new snapshot of a [`SerdeStateMachine`](crate::SerdeStateMachine) before it replaces the log. On by
-    /// default. If decoding fails, the log stays and the status names the field. The pauses between further attempts
-    /// grow to ten minutes.
+    /// default. If decoding fails or gives another state, the log stays and the status names the field. The pauses
+    /// between further attempts grow to ten minutes.
     ///
     /// This needs a second copy of the state for a moment. If memory lacks the room, the check is skipped with advice.
     ///

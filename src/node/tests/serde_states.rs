@@ -52,7 +52,7 @@ enum Command {
     Tags(u8),
     Null(bool),
     Digest,
-    Forgotten,
+    Forgotten(u8),
 }
 
 impl SerdeStateMachine for Shop {
@@ -67,7 +67,7 @@ impl SerdeStateMachine for Shop {
             }
             Command::Null(is) => self.note = is.then_some(serde_json::Value::Null),
             Command::Digest => self.digest += 1,
-            Command::Forgotten => self.forgotten += 1,
+            Command::Forgotten(value) => self.forgotten = value,
         }
     }
 
@@ -160,13 +160,20 @@ fn a_snapshot_that_would_restore_with_another_digest_keeps_the_log() {
 }
 
 #[test]
-fn a_snapshot_that_changes_a_value_is_used_with_advice() {
-    let mut drivers = Shops::after(1, Command::Null(true));
-    assert!(drivers.try_snapshot(1));
-    drivers.assert_advice(1, "reads back as another state (`note`)");
-    drivers.commit_command(Command::Null(false));
-    assert!(drivers.try_snapshot(1));
-    assert_eq!(drivers.advice_of(1), "");
+fn a_snapshot_that_changes_a_value_keeps_the_log() {
+    for (command, field) in [(Command::Null(true), "(at `note`)"), (Command::Forgotten(1), "(at `forgotten`)")] {
+        let mut drivers = Shops::after(1, command);
+        assert!(!drivers.try_snapshot(1));
+        for words in ["reads back as another state", field, "correct its type", "read_back_snapshots(false)"] {
+            drivers.assert_advice(1, words);
+        }
+
+        drivers.commit_command(Command::Null(false));
+        drivers.commit_command(Command::Forgotten(0));
+        drivers.run(2 * SECOND, |_| false);
+        assert!(drivers.try_snapshot(1));
+        assert_eq!(drivers.advice_of(1), "");
+    }
 }
 
 #[test]
@@ -305,23 +312,6 @@ fn a_correct_state_gets_no_advice_and_one_fingerprint_in_a_pause() {
     assert_eq!(PASSES.get(), 0);
     assert!(!drivers.run(5 * SECOND, |drivers| { (1..=3).any(|id| !drivers.advice_of(id).is_empty()) }));
     assert_eq!(PASSES.get(), 3);
-}
-
-#[test]
-fn ignored_fields_are_advice_after_a_start_and_after_an_install() {
-    let mut drivers = Shops::after(3, Command::Forgotten);
-    let (leader, started) = (drivers.leader().expect("a leader"), drivers.restore_follower());
-    let behind = 6 - leader - started;
-    drivers.stop(behind);
-    drivers.commit_command(Command::Forgotten);
-    assert!(drivers.try_snapshot(leader));
-    drivers.start(behind);
-    drivers.run(3 * SECOND, |_| false);
-    for id in [started, behind] {
-        // The lost field also makes the state differ, which may have stopped it.
-        let advice = drivers.node(id).context.status().advice.unwrap_or_default();
-        assert!(advice.contains("ignored stored fields that held values (`forgotten`)"), "{advice}");
-    }
 }
 
 /// A state is hidden while a snapshot replaces it, and may then belong to no index.

@@ -60,6 +60,25 @@ fn after_an_unreadable_snapshot_none_passes_half_read() {
 }
 
 #[test]
+fn after_a_snapshot_that_reads_back_changed_none_passes_unread() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Nested(Option<Option<u8>>);
+
+    impl SerdeStateMachine for Nested {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, _: &ApplyContext, (): ()) {}
+    }
+
+    let mut read_back = ReadBack::new(memory::<1000, 9000>);
+    let state = InMemory::new(Nested(Some(None))).freeze().as_serde_state().expect("a serde state");
+    let nil = &mut &b"\xc0"[..];
+    read_back.check(state, nil, |_| Ok(()), 1, &mut |_| Ok(())).expect_err("changed");
+    check(&mut read_back, 1000, &mut |_| Ok(())).expect_err("not read");
+}
+
+#[test]
 fn a_shutdown_ends_the_check_and_does_not_blame_the_type() {
     let mut read_back = ReadBack::new(|| None);
     let ended = check(&mut read_back, 2 * STRIDE, &mut |_| Err(io::Error::other("stops")));
