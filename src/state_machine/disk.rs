@@ -1,5 +1,6 @@
 //! State machines that keep their state in a store on disk.
 
+use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -19,6 +20,20 @@ pub type RecordChange = (u64, Option<Vec<u8>>);
 
 /// The record of the store's replica and last entry. It is empty while the state is not that of a replica.
 pub(crate) const PROGRESS: u64 = 0;
+
+thread_local! {
+    /// Is set during [`wraps_used_store`], and then becomes its answer.
+    static FOUND_USED_STORE: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Whether the state that `freeze` captures lies in an [`OnDisk`] that has applied commands or belongs to a replica.
+/// A host's wrapper passes none of the hidden items on, but it cannot freeze the state without a view of the store.
+pub(crate) fn wraps_used_store(freeze: impl FnOnce() -> Box<dyn Frozen>) -> bool {
+    FOUND_USED_STORE.set(Some(false));
+    // The node reports such a panic when it needs the result.
+    let _ = catch_unwind(AssertUnwindSafe(freeze));
+    FOUND_USED_STORE.take() == Some(true)
+}
 
 /// A replicated state machine in a transactional store, such as redb, RocksDB or SQLite. Start a node with it in an
 /// [`OnDisk`]. It must be deterministic, as a [`StateMachine`].
@@ -239,6 +254,9 @@ impl<C, R> Batch<'_, C, R> {
 /// Without a node, `apply` and `restore` prepare a state that a [new cluster](crate::node::recover::SavedState) starts
 /// with; the store then belongs to no replica. There `apply` and `view` panic if the store fails, and a `restore` that
 /// fails closes it, maybe with a part of the state.
+///
+/// **Do not wrap this type in another [`StateMachine`]**, but wrap the [`DiskStateMachine`] within it. A node takes
+/// such a wrapper for a state in memory, and refuses a start that would apply its log to the store a second time.
 pub struct OnDisk<D: DiskStateMachine> {
     store: Option<D>,
     /// The state when the store was closed, for readers of a node that has stopped.
@@ -530,6 +548,10 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
+        if let (Some(false), Some(store)) = (FOUND_USED_STORE.get(), &self.store) {
+            FOUND_USED_STORE.set(Some(!store.records().is_ok_and(|records| records.is_empty())));
+        }
+
         let view = match &self.store {
             Some(store) => Arc::new(store.view()?),
             None => self.late_view()?,

@@ -139,6 +139,21 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 ///
 /// The first copies also grow the heap, and so take longer. A new node keeps a clone of its initial state, in place of
 /// a first snapshot. Even a persistent collection copies every part that commands change while a view shares it.
+///
+/// # Wrappers
+/// A state machine that wraps this one has to pass on every item of [`StateMachine`] that it does not replace,
+/// including those with a default:
+///
+/// | items | without them |
+/// |---|---|
+/// | `VERSIONS`, `command_version`, `upgrade` | The cluster stays at version 1. |
+/// | `begin_term`, `begin_term_and_tell`, `due` | No timer runs, and no lease is extended. |
+/// | `TELLS_CHANGES`, `apply_and_tell`, `scan` | Watches are refused, or miss records. |
+/// | `encode_response`, `decode_response` | A repeated command gets no response. |
+/// | the result of `freeze`, unwrapped | Snapshots are not read back, and fingerprints are not compared. |
+/// | the result of `digest` and the error of `restore`, unchanged | A rollback takes the fields of the newer program for lost values. |
+/// | the hidden constants `DIGEST_TAG` and `COMPARES_SESSIONS` | A rolling upgrade, or a hash map in a response, makes digests differ. |
+/// | the hidden constant `IS_SERDE_STATE` | Commands cannot be written as JSON. |
 #[derive(Debug, Default)]
 pub struct InMemory<T> {
     state: Arc<T>,

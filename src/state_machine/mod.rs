@@ -10,7 +10,7 @@ mod store_error;
 
 pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
-pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
+pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl, wraps_used_store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
 #[cfg(any(feature = "testing", feature = "sim"))]
 #[doc(hidden)]

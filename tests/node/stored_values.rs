@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::common::clusters::{Places, builder, leader, patient, threaded, until};
 use crate::common::rest::watched;
 use crate::common::waiting_guard;
+use crate::toy_store::Disks;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -268,4 +269,33 @@ impl<S: StateMachine> StateMachine for Wrapper<S> {
     fn digest(&self) -> u128 {
         self.0.digest()
     }
+}
+
+#[tokio::test]
+async fn a_wrapped_store_is_refused_if_the_log_would_be_applied_to_it_again() {
+    let disks = Disks::default();
+    let open = disks.opener::<false>();
+    let mut wrapped = TestCluster::start(1, move |id| Wrapper(open(id))).await;
+    wrapped.propose("a".to_owned()).await.expect("applied");
+    let why = wrapped.try_restart(1).await.expect_err("refused");
+    says(why, &["wraps an `OnDisk`", "Move the store away"]);
+    assert_eq!(disks.with(1, |disk| disk.notes.clone()), ["a"]);
+
+    let mut cured = wrapped.with_version(Disks::default().opener::<false>());
+    cured.restart(1).await;
+    assert_eq!(cured.assert_converged_by(|view| view.notes.clone()).await, ["a"]);
+}
+
+#[tokio::test]
+async fn a_wrapped_store_starts_if_it_is_new_or_a_snapshot_replaces_its_state() {
+    let open = Disks::default().opener::<false>();
+    let mut kept = TestCluster::start(1, move |id| Wrapper(open(id))).await;
+    let mut renewed = kept.with_version(|id| Wrapper(Disks::default().opener::<false>()(id)));
+    kept.propose("a".to_owned()).await.expect("applied");
+    renewed.restart(1).await;
+    assert_eq!(renewed.assert_converged_by(|view| view.notes.clone()).await, ["a"]);
+
+    renewed.node(1).take_snapshot(TIMEOUT).await.expect("taken");
+    kept.restart(1).await;
+    assert_eq!(kept.assert_converged_by(|view| view.notes.clone()).await, ["a"]);
 }

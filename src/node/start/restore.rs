@@ -13,6 +13,7 @@ use crate::node::apply::replica_state::ReplicaState;
 use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot};
+use crate::state_machine::wraps_used_store;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
 use crate::wal::{Files, LogIdentity, LogStorage, Medium};
 
@@ -127,6 +128,10 @@ pub(crate) fn restore_snapshot<F: Files>(
     })?;
 
     match incomplete {
+        // A snapshot would have replaced what the store holds.
+        None if stored.is_none() && !state.machine.info().on_disk && wraps_used_store(|| state.machine.freeze()) => {
+            Err(ReplicaRestoreError::WrappedStore)
+        }
         None => Ok((stored, head)),
         Some(LoadError::Ignored(why)) => Err(ReplicaRestoreError::Ignored { place: place.to_owned(), why }),
         Some(LoadError::Unsupported(why)) => Err(why.into()),

@@ -20,6 +20,12 @@ pub(crate) enum ReplicaRestoreError {
     PartlyRestored { place: String, why: LoadError },
     #[error("the snapshot in {place} is intact, but {why}. Keep this directory, since no data is lost")]
     Ignored { place: String, why: String },
+    #[error(
+        "the state machine wraps an `OnDisk`, so the log would be applied to its store a second time: wrap the \
+         `DiskStateMachine` instead, and start with the `OnDisk` itself. Move the store away before that, and keep the \
+         log, from which the node fills a new one"
+    )]
+    WrappedStore,
     #[error("removing a snapshot: {0}")]
     RemoveSnapshot(io::Error),
     #[error("entry {index}: {why}")]
