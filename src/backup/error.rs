@@ -22,6 +22,14 @@ pub enum BackupError {
         /// What is wrong.
         why: String,
     },
+    /// The file is intact, but the state of this program would ignore some of its values.
+    #[error("backup {id} is intact, but {why}")]
+    IgnoredValues {
+        /// The name of the backup.
+        id: BackupId,
+        /// The fields, and what to do.
+        why: String,
+    },
     /// An upload cannot be resumed at the requested offset.
     #[error("the upload of backup {id} cannot be resumed there: {why}")]
     NotGoneOn {

@@ -20,7 +20,7 @@ use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::node::untyped::machine::DynMachine;
 use crate::os::naming::sync_names;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, ignores_values};
 
 pub(super) const SUFFIX: &str = ".snapshot";
 
@@ -261,6 +261,7 @@ impl BackupStore {
             // If the directory is missing, the backup may exist on an unmounted disk.
             io::ErrorKind::NotFound if self.dir.is_dir() => BackupError::NotFound(id),
             io::ErrorKind::ConnectionAborted => BackupError::Cancelled(id),
+            _ if ignores_values(&error) => BackupError::IgnoredValues { id, why: error.to_string() },
             io::ErrorKind::InvalidData => BackupError::Damaged { id, why: error.to_string() },
             io::ErrorKind::FileTooLarge => BackupError::TooLarge { id, why: error.to_string() },
             _ => self.fail(path, error),

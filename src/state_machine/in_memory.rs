@@ -33,7 +33,7 @@ use copies::Copies;
 pub(crate) use copies::take_clone_time;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
-pub(crate) use losses::{replaying, with_stored_digest};
+pub(crate) use losses::{ignores_values, replaying, with_stored_digest};
 #[cfg(feature = "grpc")]
 pub(crate) use requests::read_query;
 use requests::read_request;
@@ -307,7 +307,7 @@ pub struct Unreadable {
     /// Decoding the same snapshot once more may succeed, because that reads it into memory first.
     pub(crate) needs_second_pass: bool,
     /// The snapshot can be decoded, but without the values of this field, and maybe of others.
-    pub(crate) ignored: Option<String>,
+    ignored: Option<String>,
 }
 
 impl Unreadable {
@@ -317,9 +317,9 @@ impl Unreadable {
 
     /// A new snapshot is decoded as another state than was written.
     pub(crate) fn changed(field: String) -> Self {
-        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option, untagged \
-                   enums or fields that are not read. If the difference is harmless, turn the check off with \
-                   `NodeBuilder::read_back_snapshots(false)`";
+        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option, \
+                   untagged enums or fields that are not read. If the difference is harmless, turn the check off \
+                   with `NodeBuilder::read_back_snapshots(false)`";
         Self::at_field(field, why.to_owned())
     }
 

@@ -18,7 +18,8 @@ pub use in_memory::fuzz;
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::read_query;
 pub(crate) use in_memory::{
-    Fingerprint, SerdeState, Unreadable, replaying, take_clone_time, with_second_pass, with_stored_digest,
+    Fingerprint, SerdeState, Unreadable, ignores_values, replaying, take_clone_time, with_second_pass,
+    with_stored_digest,
 };
 pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{Rules, UnknownFields, with_rules};

@@ -442,6 +442,15 @@ fn the_commands_refuse_ignored_fields_and_the_backup_of_another_service() {
         assert!(made.contains("digest      none"), "{made}");
         assert!(machines.repeat("backup list -e unix:1.sock").trim_end().ends_with(" none"));
         server.stop().await.expect("stopped");
+
+        let settings = fs::read_to_string(machines.site.config(1)).expect("read");
+        let of_blank = machines.site.path("blank.toml");
+        fs::write(&of_blank, settings.replace("state-1/data", "blank")).expect("written");
+        let blank = ServerBuilder::new(InMemory::<Bills>::default).settings_file(of_blank);
+        let blank = blank.start().await.expect("started");
+        let said = refused(machines.run("backup restore-node one --validate-only -e unix:1.sock"));
+        assert!(said.contains("is intact") && said.contains("(`invoices`)") && !said.contains("delete"), "{said}");
+        blank.stop().await.expect("stopped");
     });
     machines.change_settings();
     let next_release = |args: &str| {

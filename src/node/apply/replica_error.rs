@@ -9,7 +9,7 @@ use crate::core::Unsupported;
 use crate::entry::FrameError;
 use crate::node::proposal::system_entry::SystemEntryError;
 use crate::snapshot::FileError;
-use crate::state_machine::{CommandError, RestoreError, Unreadable};
+use crate::state_machine::{CommandError, RestoreError, ignores_values};
 use crate::types::{LogId, LogIndex};
 
 /// Why the applier stops applying entries.
@@ -81,12 +81,8 @@ pub(crate) enum LoadError {
 
 impl From<RestoreError> for LoadError {
     fn from(error: RestoreError) -> Self {
-        let cause = match &error {
-            RestoreError::Io(error) => error.get_ref().and_then(|cause| cause.downcast_ref::<Unreadable>()),
-            RestoreError::Invalid(_) => None,
-        };
-        match cause {
-            Some(cause) if cause.ignored.is_some() => Self::Ignored(cause.to_string()),
+        match error {
+            RestoreError::Io(cause) if ignores_values(&cause) => Self::Ignored(cause.to_string()),
             _ => Self::Machine(error.to_string()),
         }
     }

@@ -122,6 +122,12 @@ pub(super) fn refusal(lost: &[Loss], counted: Counted) -> Unreadable {
     Unreadable { ignored: lost.first().map(|loss| loss.path.escape_debug().to_string()), ..Unreadable::as_a_whole(why) }
 }
 
+/// Whether a restore has failed with such a [`refusal`], and so has read all of an intact state.
+pub(crate) fn ignores_values(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<Unreadable>());
+    cause.is_some_and(|cause| cause.ignored.is_some())
+}
+
 fn names(lost: &[Loss]) -> String {
     let quoted = lost.iter().map(|loss| format!("`{}`", loss.path.escape_debug()));
     let list = quoted.take(NAMED).collect::<Vec<_>>().join(", ");

@@ -58,6 +58,7 @@ pub(super) fn explain(error: &BackupError) -> Status {
         BackupError::NotFound(id) => ErrorBuilder::new(Code::NotFound, "NotFound").of(id).status(text),
         BackupError::Exists(id) => ErrorBuilder::new(Code::AlreadyExists, "Exists").of(id).status(text),
         BackupError::Damaged { id, .. } => damaged(id, text),
+        BackupError::IgnoredValues { .. } => invalid("snapshot_id", text.as_str()),
         BackupError::TooLarge { id, .. } => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, "TooLarge").of(id);
             failed.status(format!("{text}; see max_bytes and max_ratio under [backup] of the node"))
