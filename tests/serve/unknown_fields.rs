@@ -146,8 +146,11 @@ async fn the_commands_of_a_wrapped_state_are_checked_too() -> Outcome {
 
     // The type would encode this number in fewer bytes.
     client.propose_bytes(*b"\x81\xa2to\xcc\x01").await?;
-    let refused = client.propose_bytes(*b"\x82\xa2to\x02\xa2if\x00").await;
-    assert!(matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains("`if`")), "{refused:?}");
+    // The second value would be the struct's tag, if it had one.
+    for sent in [&b"\x82\xa2to\x02\xa2if\x00"[..], b"\x82\xa2to\x02\xa2if\xa3Set"] {
+        let refused = client.propose_bytes(sent).await;
+        assert!(matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains("`if`")), "{refused:?}");
+    }
     assert_eq!(server.node().await.state().await.0, 1);
     Ok(())
 }

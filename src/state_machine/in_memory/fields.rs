@@ -54,6 +54,8 @@ pub(super) struct Tracker {
     mode: Mode,
     /// The input is a request. Its nesting is bounded.
     is_request: bool,
+    /// A field that looks like the tag of its struct counts as ignored. The type of a command shows whether it is one.
+    reports_tags: bool,
     /// The name of the innermost struct, which is the value of its `tag`.
     struct_name: &'static str,
     /// The fields and variants around the current value, each after a dot. An error leaves it as it is.
@@ -77,7 +79,13 @@ pub(super) struct Tracker {
 impl Tracker {
     /// A tracker for a request.
     pub(super) fn new(mode: Mode) -> Self {
-        Self { mode, is_request: true, ..Self::default() }
+        Self { mode, is_request: true, reports_tags: true, ..Self::default() }
+    }
+
+    /// A tracker for the unknown fields of a query.
+    #[cfg(feature = "grpc")]
+    pub(super) fn of_query() -> Self {
+        Self { reports_tags: false, ..Self::new(Mode::Plain) }
     }
 
     pub(super) fn with_fields(stored: StoredFields) -> Self {
@@ -151,7 +159,7 @@ impl Tracker {
 
     fn note_ignored(&mut self) {
         // A struct writes its tag and never reads it. The type of a query cannot show that, since it is never encoded.
-        if take(&mut self.is_tag) {
+        if take(&mut self.is_tag) && !self.reports_tags {
             return;
         }
 

@@ -59,12 +59,15 @@ pub(super) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
 #[cfg(feature = "grpc")]
 pub(crate) fn read_query<Q: DeserializeOwned>(bytes: &[u8]) -> io::Result<Q> {
     // The path is empty if the type takes any query.
-    read_by_rules(bytes, |_, tracker| tracker.ignored_paths().find(|path| !path.is_empty()).map(str::to_owned))
+    read_by_rules(bytes, Tracker::of_query, |_, tracker| {
+        tracker.ignored_paths().find(|path| !path.is_empty()).map(str::to_owned)
+    })
 }
 
 /// Decodes a request by the present [`Rules`]. `first_unknown` returns the path of an unknown field.
 pub(super) fn read_by_rules<V: DeserializeOwned>(
     bytes: &[u8],
+    new_tracker: impl FnOnce() -> Tracker,
     first_unknown: impl FnOnce(&V, &Tracker) -> Option<String>,
 ) -> io::Result<V> {
     let rules = RULES.take();
@@ -81,13 +84,17 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
         UnknownFields::Refused => "correct it or leave it out, or let the service call `allow_unknown_fields`",
         UnknownFields::Lost => "use an ordinary enum in place of `untagged`, or `skip` the field",
     };
-    let mut tracker = Tracker::new(Mode::Plain);
+    let mut tracker = new_tracker();
     let request = follow(bytes, &mut tracker).map_err(|error| explained::<V>(bytes, error))?;
 
     let Some(path) = first_unknown(&request, &tracker) else {
         return Ok(request);
     };
-    Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown field `{}`: {cure}", path.escape_debug())))
+    // An earlier variant may have matched without the field, and then both cures would apply the wrong command.
+    let may_be_untagged = tracker.is_incomplete && rules.unknown_fields == UnknownFields::Refused;
+    let or_else = if may_be_untagged { "; but if it belongs to an `untagged` enum, use an ordinary one" } else { "" };
+    let why = format!("unknown field `{}`: {cure}{or_else}", path.escape_debug());
+    Err(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 /// The decoder counts the levels of enums only when it skips them. This also proves each length that the request

@@ -25,7 +25,7 @@ const OTHER_VALUE: &[u8] = b"\xc4\x08\xff\xfe\x00probe";
 
 /// Decodes a command by the present [rules](super::requests::Rules).
 pub(super) fn read_command<C: Serialize + DeserializeOwned>(sent: &[u8]) -> io::Result<C> {
-    read_by_rules(sent, |command, tracker| first_unknown(sent, command, tracker))
+    read_by_rules(sent, || Tracker::new(Mode::Plain), |command, tracker| first_unknown(sent, command, tracker))
 }
 
 /// The path of an unknown field in `sent`, from which the `tracker` has seen `command` being decoded.
