@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # An image with only the program, which runs as an unprivileged user.
 #
-#   docker build -f examples/deploy/Dockerfile -t conveyor-raft:0.1.13 .
+#   docker build -f examples/deploy/Dockerfile -t conveyor-raft:0.2.0 .
 #
 # Mount a volume with ext4 or XFS at /var/lib/conveyor-raft for the data. Peers use QUIC: publish port 50052 as UDP.
 #
