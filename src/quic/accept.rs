@@ -84,6 +84,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     let begun = Instant::now();
     let generation = shared.generation();
     let stated = shared.stated();
+    let abstained = lock(&shared.facts).abstains;
 
     let accepted = in_time(async {
         let connection = incoming.accept()?.await?;
@@ -96,7 +97,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     match accepted {
         Ok(accepted) => {
             record_handshake(shared.labels(), &accepted.0, begun.elapsed());
-            serve(&shared, accepted).await;
+            serve(&shared, accepted, abstained).await;
         }
         Err(reason) => {
             if matches!(reason, Reason::Certificate(..)) {
@@ -188,8 +189,13 @@ fn check_other_life(shared: &Shared, hello: &Hello) -> Result<(), Reason> {
     Err(Reason::Ours(CloseCode::SecondIncarnation, why))
 }
 
-async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
+/// `abstained` says whether this node's hello may have kept the dialer from founding a cluster.
+async fn serve(shared: &Shared, (link, mut send, mut recv): Opened, abstained: bool) {
     let _registered = Registered::new(shared, &link);
+    // The end of an abstention closes only the links that are registered by then.
+    if abstained && link.class == LinkClass::Control && !lock(&shared.facts).abstains {
+        link.close(CloseCode::Rotating);
+    }
     // An attempt that the dialer abandoned or that a reload refused must not replace a good connection.
     if !link.is_open() {
         return;
