@@ -127,13 +127,16 @@ impl Series {
         Ok(all)
     }
 
+    /// Whether this founding has made the backup by itself.
+    pub(crate) fn includes(self, Listed { id, info, .. }: &Listed) -> bool {
+        let name = self.name(info.applied.index, info.time_us, !id.is_unconfirmed());
+        info.cluster == self.cluster && name.as_ref() == Ok(id)
+    }
+
     /// The backups of both kinds, oldest first. Of two with the same state, the confirmed one counts as newer.
     fn all(self, store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
         let mut all = store.list()?.whole;
-        all.retain(|Listed { id, info, .. }| {
-            let name = self.name(info.applied.index, info.time_us, !id.is_unconfirmed());
-            info.cluster == self.cluster && name.as_ref() == Ok(id)
-        });
+        all.retain(|backup| self.includes(backup));
         all.sort_by_key(|backup| (backup.info.time_us, backup.info.applied.index, !backup.id.is_unconfirmed()));
         Ok(all)
     }

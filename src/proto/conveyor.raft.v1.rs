@@ -444,7 +444,7 @@ pub mod backup_client {
         }
         /// Writes a state with every acknowledged command to a new file; returns once it is durable. An id that starts
         /// with "unconfirmed-" needs no quorum, and saves what this node has applied. A snapshot NAME replaces
-        /// unconfirmed-NAME.
+        /// unconfirmed-NAME, unless the log has been compacted past that.
         pub async fn create_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSnapshotRequest>,
@@ -648,7 +648,7 @@ pub mod backup_server {
         ) -> std::result::Result<tonic::Response<super::StateMetadata>, tonic::Status>;
         /// Writes a state with every acknowledged command to a new file; returns once it is durable. An id that starts
         /// with "unconfirmed-" needs no quorum, and saves what this node has applied. A snapshot NAME replaces
-        /// unconfirmed-NAME.
+        /// unconfirmed-NAME, unless the log has been compacted past that.
         async fn create_snapshot(
             &self,
             request: tonic::Request<super::CreateSnapshotRequest>,

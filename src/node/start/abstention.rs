@@ -41,8 +41,9 @@ pub(super) fn reason(
 ) -> Result<Option<String>, StartError> {
     if let Some(restored) = waiting_restore(&cluster.data_dir) {
         let why = format!(
-            "this node founds no cluster, because its data directory is empty and {} holds a restored one: call \
-             `backup::take_up` before the start, or move that directory away",
+            "this node founds no cluster, because its data directory is empty and {} holds a restored one. A \
+             program without a settings file must call `backup::take_up` before the start. Otherwise that restore is \
+             for another node, cluster name or place: correct the settings, or move it away",
             restored.display()
         );
         return if cluster.joins { Ok(Some(why)) } else { Err(StartError::Storage(why)) };
@@ -113,8 +114,8 @@ impl Backups {
     fn unlisted(&self, error: &io::Error) -> String {
         format!(
             "this node founds no cluster yet, because its data directory is empty and {} cannot be listed ({error}), \
-             which may have backups to restore. Make that directory readable, or to begin anew, restart with another \
-             `dir` under [backup]",
+             which may have backups to restore. Make that directory and its backups readable, or to begin anew, \
+             restart with another `dir` under [backup]",
             self.dir.display()
         )
     }

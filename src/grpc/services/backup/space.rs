@@ -19,7 +19,7 @@ use super::errors::full;
 
 /// No file takes less.
 const BLOCK: u64 = 4096;
-/// An error names this many backups of other clusters.
+/// An error names this many of the backups that only an operator deletes.
 const NAMED: usize = 3;
 
 /// Why a backup is made.
@@ -137,12 +137,12 @@ impl Disk {
         let mut text = format!("{}. The backup {needs}, and {} are free", BackupError::Full { dir }, room.free);
 
         let mut others = self.backups();
-        others.retain(|backup| backup.info.cluster != self.series.cluster);
+        others.retain(|backup| !self.series.includes(backup));
         if !others.is_empty() {
             let names = Vec::from_iter(others.iter().take(NAMED).map(|backup| backup.id.as_str()));
             let bytes = total(&others);
             let names = names.join(", ");
-            text += &format!(". Backups of other clusters take {bytes} bytes: {names}");
+            text += &format!(". Backups that this node never deletes take {bytes} bytes: {names}");
             if others.len() > NAMED {
                 text += &format!(" and {} more", others.len() - NAMED);
             }
