@@ -317,9 +317,16 @@ impl Unreadable {
 
     /// A new snapshot is decoded as another state than was written.
     pub(crate) fn changed(field: String) -> Self {
-        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option, \
-                   untagged enums or fields that are not read. If the difference is harmless, turn the check off \
-                   with `NodeBuilder::read_back_snapshots(false)`";
+        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option or \
+                   untagged enums. If the difference is harmless, turn the check off with \
+                   `NodeBuilder::read_back_snapshots(false)`";
+        Self::at_field(field, why.to_owned())
+    }
+
+    /// A new snapshot has a field that is not read. Turning the check off is no cure, since a start would refuse it.
+    fn unread(field: String) -> Self {
+        let why = "a snapshot reads back as another state, since a field is written and not read. Use \
+                   `#[serde(default, skip_serializing)]` in place of `skip_deserializing`";
         Self::at_field(field, why.to_owned())
     }
 
@@ -354,7 +361,7 @@ impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
         Box::new(move |from| {
             let pass = std::mem::replace(&mut next_pass, Pass::Whole);
             let state = read_state::<T>(from, pass, Counted::All);
-            let state = state.map_err(|(_, mut why)| why.ignored.take().map_or(why, Unreadable::changed))?;
+            let state = state.map_err(|(_, mut why)| why.ignored.take().map_or(why, Unreadable::unread))?;
             if state.digest() != digest {
                 return Err(Unreadable::as_a_whole(
                     "`digest` depends on a field that is skipped or changes when it is stored",

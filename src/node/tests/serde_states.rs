@@ -161,10 +161,13 @@ fn a_snapshot_that_would_restore_with_another_digest_keeps_the_log() {
 
 #[test]
 fn a_snapshot_that_changes_a_value_keeps_the_log() {
-    for (command, field) in [(Command::Null(true), "(at `note`)"), (Command::Forgotten(1), "(at `forgotten`)")] {
+    for (command, field, cure) in [
+        (Command::Null(true), "(at `note`)", "read_back_snapshots(false)"),
+        (Command::Forgotten(1), "(at `forgotten`)", "skip_serializing"),
+    ] {
         let mut drivers = Shops::after(1, command);
         assert!(!drivers.try_snapshot(1));
-        for words in ["reads back as another state", field, "correct its type", "read_back_snapshots(false)"] {
+        for words in ["reads back as another state", field, "correct its type", cure] {
             drivers.assert_advice(1, words);
         }
 
