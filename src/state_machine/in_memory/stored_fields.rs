@@ -186,16 +186,15 @@ impl StoredFields {
         let mut lost = BTreeMap::new();
         for (at, field) in self.fields.iter().enumerate() {
             let parent = &self.fields[field.parent];
-            // With an `alias`, the value is written under another name. An ignored field has none, but its struct may.
-            let has_moved = |sample: &Sample| {
-                let aliased = if sample.probe.is_some() { field } else { parent };
-                !aliased.is_written && !unmoved.contains(&sample.hash)
-            };
+            // With an `alias`, a buffered value is written under another name. An ignored field has no alias.
+            let has_moved =
+                |sample: &Sample| sample.probe.is_some() && !field.is_written && !unmoved.contains(&sample.hash);
             let missing = field.samples.iter().find(|sample| !has_moved(sample));
             let is_absent = !field.is_written && !field.is_skipped;
             let zero = field.zero.filter(|_| counts_zeros && is_absent && parent.adds_none);
             if let Some(sample) = missing.copied().or(zero) {
-                lost.entry(self.outermost_unwritten(at)).or_insert(sample.probe);
+                // The last field is probed, since the first may be a struct's tag, which is never read.
+                lost.insert(self.outermost_unwritten(at), sample.probe);
             }
         }
 

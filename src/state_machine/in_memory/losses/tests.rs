@@ -121,6 +121,7 @@ fn a_field_that_is_written_again_with_its_value_is_not_lost() {
     assert_eq!(lost::<Shop>(&Shop { limit: 8, ..Shop::default() }), "limit");
     assert_in_each_form!(lost::<Order>(=> json!({"type": "Refund", "amount": 1})), "type");
     assert_eq!(lost::<Shop>(&json!({"sales": {"a": {"amount": 1, "note": "b"}}})), "sales.note");
+    assert_eq!(lost::<Shop>(&json!({"sales": {"a": {"amount": 1, "count": 1}}})), "sales.count");
 }
 
 #[test]
@@ -139,13 +140,19 @@ fn an_obsolete_field_that_keeps_its_type_is_not_lost() {
         _orders: Vec<Order>,
     }
 
+    #[derive(Clone, Serialize)]
+    struct Earlier {
+        name: String,
+        orders: Vec<Order>,
+        bills: Vec<Order>,
+    }
+
     for len in [1, 2 << 20] {
-        let orders = json!([{"type": "Order", "amount": 5}]);
-        assert_eq!(lost::<Shop>(&json!({"name": "a".repeat(len), "orders": orders})), "");
-        let mut stored = tagged(json!({"name": "a".repeat(len), "orders": orders}));
-        assert_eq!(lost::<Tagged<Shop>>(&stored), "");
-        stored["bills"] = orders;
-        assert_eq!(lost::<Tagged<Shop>>(&stored), "bills");
+        let mut stored = Earlier { name: "a".repeat(len), orders: vec![Order { amount: 5 }], bills: Vec::new() };
+        assert_eq!(lost::<Shop>(&stored), "");
+        assert_eq!(lost::<Tagged<Shop>>(&Tagged::One(&stored)), "");
+        stored.bills = stored.orders.clone();
+        assert_eq!(lost::<Tagged<Shop>>(&Tagged::One(&stored)), "bills");
     }
 }
 
