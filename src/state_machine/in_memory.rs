@@ -64,8 +64,9 @@ const DIGEST_BITS: u32 = 112;
 ///
 /// A snapshot is not restored if the state would ignore stored values, and a replay stops at a command with a renamed
 /// field. Both checks go by samples, and follow the first 32 levels of nesting. Within `flatten`, `tag` and `untagged`
-/// they can miss a field that only one of several variants has lost. An ignored map counts as empty if all its values
-/// are empty and its keys could be the names of fields.
+/// they can miss a field that only one of several variants has lost. In a state, a zero, `false` and an empty text
+/// count as no value, and so does a map of such values whose keys could be the names of fields. A replay misses a
+/// rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that
