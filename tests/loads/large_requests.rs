@@ -105,9 +105,7 @@ async fn streams_that_exceed_the_budget_together_take_turns() {
     let plain = MachineStreamsClient::new(connect(&endpoint, None).await.expect("a channel"));
     let [gzip, deflate] = [Gzip, Deflate].map(|encoding| plain.clone().send_compressed(encoding));
     let message = |len| {
-        let mut item = SubmitItem::default();
-        item.command = encoded(len);
-        item.timeout_ms = 60_000;
+        let item = SubmitItem { command: encoded(len), timeout_ms: 60_000, ..Default::default() };
         let mut message = SubmitItems::default();
         message.items.push(item);
         message

@@ -115,9 +115,7 @@ async fn a_streamed_query_gets_no_view_from_before_a_command_and_leaves_none_ope
 
     let mut message = ReadItems::default();
     for query in ["read", "write", "read"] {
-        let mut item = ReadItem::default();
-        item.query = query.into();
-        item.timeout_ms = 60_000;
+        let item = ReadItem { query: query.into(), timeout_ms: 60_000, ..Default::default() };
         message.items.push(item);
     }
     let channel = connect(&format!("http://{}", edge.address()), None).await;

@@ -527,8 +527,7 @@ async fn commands_without_a_slot_take_a_stream_after_half_of_their_deadline() {
         proxied.node.assert_quiet(4 * MOMENT).await;
         let mut stream = proxied.node.call("Submit").await;
         stream.accept_with_founding();
-        let mut outcome = CallOutcome::default();
-        outcome.id = stream.read::<SubmitItems>().await.items[0].id;
+        let outcome = CallOutcome { id: stream.read::<SubmitItems>().await.items[0].id, ..Default::default() };
         if is_cut {
             stream.cut();
             proxied.assert_unknown(command).await;

@@ -140,11 +140,8 @@ async fn an_unfinished_body_gives_way_only_when_the_budget_is_full() {
 #[tokio::test]
 async fn a_large_item_waits_for_room_only_at_a_node_with_large_commands() {
     const SUBMIT: &str = "conveyor.raft.v1.MachineStreams/Submit";
-    let mut item = SubmitItem::default();
-    item.command = vec![1; 1_100_000];
-    item.timeout_ms = 30_000;
-    let mut items = SubmitItems::default();
-    items.items = vec![item; 2];
+    let item = SubmitItem { command: vec![1; 1_100_000], timeout_ms: 30_000, ..Default::default() };
+    let items = SubmitItems { items: vec![item; 2], ..Default::default() };
     for has_setting in [false, true] {
         let builder = move |config| RaftNode::builder(config).large_commands(has_setting);
         let cluster = TestCluster::start_with(1, builder, |_| <Count>::default()).await;

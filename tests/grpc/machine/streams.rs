@@ -241,9 +241,7 @@ fn failure(outcome: &CallOutcome) -> Status {
 }
 
 fn command(id: u64, bytes: &[u8], change: impl FnOnce(&mut SubmitItem)) -> SubmitItem {
-    let mut item = SubmitItem::default();
-    item.id = id;
-    item.command = bytes.into();
+    let mut item = SubmitItem { id, command: bytes.into(), ..Default::default() };
     change(&mut item);
     item
 }
@@ -251,9 +249,7 @@ fn command(id: u64, bytes: &[u8], change: impl FnOnce(&mut SubmitItem)) -> Submi
 fn queries(count: u64, query: &str, change: impl Fn(&mut ReadItem)) -> ReadItems {
     let mut message = ReadItems::default();
     for id in 0..count {
-        let mut item = ReadItem::default();
-        item.id = id;
-        item.query = query.into();
+        let mut item = ReadItem { id, query: query.into(), ..Default::default() };
         change(&mut item);
         message.items.push(item);
     }
@@ -312,8 +308,7 @@ async fn a_command_that_arrives_with_its_cancellation_refuses_only_its_ordered_s
     let unordered = [0, 4];
     let item = |id| command(id, b"a", |item| item.unordered = unordered.contains(&id));
     commands.items = (0..5).map(item).collect();
-    let mut cancellation = SubmitItems::default();
-    cancellation.cancelled = vec![0, 2, 99];
+    let cancellation = SubmitItems { cancelled: vec![0, 2, 99], ..Default::default() };
     // Tonic sends both messages in one frame, and then closes the caller's side.
     let response = service.submit(tokio_stream::iter([commands, cancellation]));
     let outcomes = outcomes(response.await.expect("accepted").into_inner()).await;
@@ -348,8 +343,7 @@ async fn a_cancelled_long_poll_ends_at_once_and_the_one_that_shares_its_wait_goe
     let local = stream.message().await.expect("open").expect("an outcome");
     assert_eq!(local.outcomes[0].id, 2);
 
-    let mut cancellation = ReadItems::default();
-    cancellation.cancelled = vec![0, 2];
+    let cancellation = ReadItems { cancelled: vec![0, 2], ..Default::default() };
     send.send(cancellation).await.expect("open");
     drop(send);
     let ended = stream.message().await.expect("open").expect("an outcome");
