@@ -14,9 +14,10 @@ use std::path::{Path, PathBuf};
 
 use super::data_files::{Obstacle, is_node_file, is_snapshot, names_in, obstacle};
 use super::restore::{RestoreError, io_error, is_link, restored_directory};
+use crate::node::IN_MEMORY_FILE;
 use crate::node::recover::{RecoverError, aside, parent};
 use crate::node::start::abstention::has_run;
-use crate::node::start::founding::RECOVERED;
+use crate::node::start::founding::{CHECK_STORE, RECOVERED};
 use crate::snapshot::last_of;
 use crate::state_machine::StateMachine;
 use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verified, verify};
@@ -87,7 +88,8 @@ pub(crate) fn replace_blank(data_dir: &Path, owner: Option<LogIdentity>) -> Resu
 /// What a data directory holds.
 #[derive(Debug, PartialEq, Eq)]
 enum Content {
-    /// No log and no store, or the log of a node that was never a member. Such a node starts only with an empty store.
+    /// No log and no store, or the log of a node that was never a member. Only the store beside such a log can tell
+    /// whether it has data, so the next start asks it.
     Blank,
     /// The log of a member. A damaged log counts too: the start judges it, and may distrust the page cache.
     Member,
@@ -209,6 +211,9 @@ fn replacement(data_dir: &Path, restored: &Path) -> io::Result<Vec<Step>> {
 
     if !data_dir.exists() {
         steps.push(Step::MakeDirectory(data_dir.to_owned()));
+    }
+    if has_old(META_FILE) && !has_old(IN_MEMORY_FILE) {
+        steps.push(Step::Create(data_dir.join(CHECK_STORE)));
     }
     // One rename ends the blank log and sets the mark, so that its remains are never taken for those of a member.
     let begun = restored.join(BEGUN);

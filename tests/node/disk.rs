@@ -259,6 +259,50 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
     assert!(refusal.to_string().contains("belongs to no replica"));
 }
 
+#[tokio::test]
+#[cfg(feature = "backup")]
+async fn a_restore_in_the_place_of_a_blank_log_replaces_only_an_empty_store() {
+    use conveyor_raft::backup::take_up;
+
+    let _guard = common::waiting_guard();
+    let context = ApplyContext { index: 1, term: 1, time_us: 0 };
+    let filled = |dir: &Path, key: &str| {
+        let mut machine = OnDisk::new(Map::open(&store_of(dir)).expect("opens")).expect("a view");
+        machine.apply(&context, Put(key.into(), Vec::new()));
+        machine
+    };
+
+    for has_data in [false, true] {
+        let places = Places::new(1);
+        let dir = places.dir(1);
+        let credentials = places.certs.credentials(1).expect("credentials");
+        let blank = Cluster::joining(&dir, credentials, ([127, 0, 0, 1], 0).into(), []);
+        start_hooked(&dir, 1, blank, no_hook()).await.expect("it waits").shutdown().await;
+        if has_data {
+            drop(filled(&dir, "own"));
+        }
+
+        let machine = filled(&places.dir(2), "restored");
+        let saved =
+            SavedState { machine, cluster: Default::default(), last: LogId::new(1, 1), time_us: 0, feature_level: 1 };
+        let new = NewCluster::new(places.certs.ca.cluster(), 1);
+        saved.found(dir.with_added_extension("restored"), &new).expect("founded");
+        assert!(take_up(&dir, filled(&places.dir(3), "scratch")).expect("taken up"));
+
+        if has_data {
+            for _ in 0..2 {
+                let refusal = single(&places, no_hook()).await.expect_err("the store has data");
+                assert!(refusal.to_string().contains("move the store away"), "{refusal}");
+            }
+            std::fs::rename(store_of(&dir), places.dir(2).join("away")).expect("moved");
+        }
+        let node = single(&places, no_hook()).await.expect("starts");
+        assert_eq!(pairs(&node).concat().concat(), b"restored");
+        assert!(!dir.join("CHECK-STORE").exists(), "an interrupted import would be refused");
+        node.shutdown().await;
+    }
+}
+
 /// Syncs continue during an export, so that the store reuses space and no later sync holds commands up for long. Here
 /// the export begins during a sync, which does not cover its view.
 #[tokio::test]

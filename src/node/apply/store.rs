@@ -14,10 +14,11 @@ use super::store_records::Progress;
 use crate::entry::EntryRef;
 use crate::node::panics::panic_text;
 use crate::node::proposal::pending::Outcome;
+use crate::node::start::founding::{CHECK_STORE, has_mark};
 use crate::node::start::restore_error::ReplicaRestoreError;
 use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
-use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
+use crate::snapshot::{ChooseError, SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{
     Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, StoreControl, StoreError, TemporaryError,
 };
@@ -65,19 +66,24 @@ impl ReplicaState<dyn DynMachine> {
 
         let start = log.snapshot();
         self.progress.owner = owner;
-        // A log that starts after a snapshot has the whole state, which replaces that of the store.
-        let unseeded = || ReplicaRestoreError::Unseeded { place: log.files().place() };
-        if records.is_empty() {
-            if start.index == 0 && !with_store(self.machine.store(), |store| store.is_empty())? {
-                return Err(unseeded());
-            }
-        } else {
-            let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
-            match found.map_err(refused)? {
-                Some(found) => (self.progress, self.sessions) = found,
-                None if start.index == 0 => return Err(unseeded()),
-                None => {}
-            }
+        let has_records = !records.is_empty();
+        let found = has_records.then(|| Progress::decode(records.into_iter().collect(), self.sessions.limits));
+        let files = &**log.files();
+        let is_unchecked = has_mark(files, CHECK_STORE).map_err(ChooseError::Io)?;
+
+        // Otherwise the log's snapshot replaces what a seed or an interrupted import has left in the store.
+        let needs_empty_store = start.index == 0 || is_unchecked;
+        if let Some(found) = found.transpose().map_err(refused)?.flatten() {
+            (self.progress, self.sessions) = found;
+        } else if needs_empty_store && (has_records || !with_store(self.machine.store(), |store| store.is_empty())?) {
+            let place = files.place();
+            return Err(match start.index {
+                0 => ReplicaRestoreError::Unseeded { place },
+                _ => ReplicaRestoreError::StoreInTheWay { place },
+            });
+        }
+        if is_unchecked {
+            files.remove(CHECK_STORE).and_then(|()| files.sync_dir()).map_err(ChooseError::Io)?;
         }
 
         let (cluster, replica) = self.progress.owner;

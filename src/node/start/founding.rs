@@ -18,6 +18,8 @@ use crate::wal::Files;
 pub(crate) const STRAY: &str = "STRAY";
 /// The file that marks a cluster which an operator made from saved state. It is meant to replace any other.
 pub(crate) const RECOVERED: &str = "RECOVERED";
+/// The file that marks a restored log in the place of a blank one, until a start has found the store beside it empty.
+pub(crate) const CHECK_STORE: &str = "CHECK-STORE";
 /// The longest time without a packet from a peer that dials: the end of one attempt, and the pause after it.
 const LISTEN: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);

@@ -51,6 +51,11 @@ pub(crate) enum ReplicaRestoreError {
          an empty store"
     )]
     Unseeded { place: String },
+    #[error(
+        "the state machine's store has data that the restored log in {place} would replace: move the store away, and \
+         start again"
+    )]
+    StoreInTheWay { place: String },
     /// The log starts after the last entry of the store, and no snapshot closes the gap.
     #[error("the state machine's store is at entry {at}, {why}")]
     StoreBehind { at: LogIndex, why: ChooseError },
