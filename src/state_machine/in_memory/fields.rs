@@ -7,7 +7,8 @@ use std::fmt;
 use std::mem::{replace, take};
 
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, VariantAccess,
+    Visitor,
 };
 
 use super::excerpts;
@@ -18,7 +19,7 @@ use super::stored_fields::{Position, StoredFields};
 const DEPTH: usize = 32;
 /// The most fields that are remembered. Within `flatten`, the keys of a map look like fields.
 const FIELDS: usize = 1024;
-/// What a probe puts in place of a scalar: bytes that are not UTF-8, which few types accept.
+/// The bytes that a probe puts in place of a value.
 const PROBE: &[u8] = b"\xff\xfe\x00probe";
 
 /// How a tracker changes the decoding. A value that was decoded in any mode but `Plain` is not to be used.
@@ -114,7 +115,7 @@ impl Tracker {
         self.request = if is_key { Request::Key } else { request };
         if self.request == Request::Any {
             self.is_incomplete = true;
-            self.stored.begin_samples();
+            self.stored.begin_samples(true);
         }
     }
 
@@ -241,7 +242,6 @@ impl Visitor<'_> for Wide {
 impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
-    requests! { Any: deserialize_any() }
     requests! { Name: deserialize_identifier() }
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
@@ -255,6 +255,19 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         deserialize_newtype_struct(name: &'static str)
         deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: &'static str, len: usize)
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
+        let Self { inner, tracker, .. } = self;
+        tracker.begin(Request::Any);
+        if let Some(probe) = tracker.stored.take_probe() {
+            inner.deserialize_ignored_any(IgnoredAny)?;
+            return if probe.is_bytes { visitor.visit_bytes(PROBE) } else { visitor.visit_bool(true) };
+        }
+
+        let value = inner.deserialize_any(tracker.follow(visitor));
+        tracker.request = Request::Any;
+        value
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -314,7 +327,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
         let Self { inner, tracker, .. } = self;
         tracker.begin(Request::Typed);
-        tracker.stored.begin_samples();
+        tracker.stored.begin_samples(false);
         let nested = replace(&mut tracker.ignoring, true);
         let value = inner.deserialize_ignored_any(tracker.follow(visitor));
         tracker.ignoring = nested;
@@ -336,9 +349,6 @@ macro_rules! visits {
         fn $method<E: Error>(self, $value: $type) -> Result<X::Value, E> {
             let $tracker = self.tracker;
             $note;
-            if $tracker.stored.take_probe() {
-                return self.inner.visit_bytes(PROBE);
-            }
             self.inner.$method($value)
         }
     )*};
@@ -349,7 +359,6 @@ macro_rules! unsigned_visits {
         fn $method<E: Error>(self, value: $type) -> Result<X::Value, E> {
             self.tracker.scalar(|| of_integer(value));
             match i64::try_from(i128::from(value)) {
-                _ if self.tracker.stored.take_probe() => self.inner.visit_bytes(PROBE),
                 Ok(signed) if self.tracker.signs_numbers() => self.inner.visit_i64(signed),
                 _ => self.inner.$method(value),
             }

@@ -13,11 +13,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
-use super::stored_fields::{Counted, Loss, StoredFields};
+use super::stored_fields::{Counted, Probe, StoredFields};
 use super::{DIGEST_BITS, STATE_DEPTH, Unreadable, fingerprint, read_with, to_bytes};
 
 /// The most fields that are probed, since each probe decodes the whole value.
-const PROBES: usize = 16;
+const PROBES: usize = 32;
 /// The most fields that a message names.
 const NAMED: usize = 8;
 
@@ -73,7 +73,7 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
 
     let mut tracker = Tracker::with_fields(StoredFields::new());
     decode::<C>(stored, &mut tracker)?;
-    let lost = confirmed(stored, command, tracker.stored.losses(command, Counted::RenamedInCommand));
+    let lost = tracker.stored.losses(command, Counted::RenamedInCommand, &mut prober(stored, command));
     if lost.is_empty() {
         return Ok(());
     }
@@ -85,22 +85,21 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
     )))
 }
 
-/// Keeps the losses that are certain. `value` was decoded from `stored`.
-pub(super) fn confirmed<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V, mut losses: Vec<Loss>) -> Vec<Loss> {
+/// Finds out whether a buffered value of `stored` has no effect on the `value` that was decoded from it.
+pub(super) fn prober<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> impl FnMut(u64) -> bool {
     // Unlike the encoding, the hash does not depend on the order of a hash map.
     let hash = |value: &V| fingerprint::of(value, &mut |_| true).map(|found| found.hash);
     let mut original = None;
     let mut probes = 0;
-    losses.retain(|loss| {
-        let Some(scalar) = loss.probe else {
-            return true;
-        };
+    move |number| {
         probes += 1;
-        let mut tracker = Tracker::with_fields(StoredFields::probing(scalar));
-        let is_unchanged = |changed: V| hash(&changed) == *original.get_or_insert_with(|| hash(value));
-        probes <= PROBES && decode(stored, &mut tracker).is_ok_and(is_unchanged)
-    });
-    losses
+        let changes_nothing = |is_bytes| {
+            let mut tracker = Tracker::with_fields(StoredFields::probing(Probe { number, is_bytes }));
+            let changed = decode::<V>(stored, &mut tracker);
+            changed.is_ok_and(|changed| hash(&changed) == *original.get_or_insert_with(|| hash(value)))
+        };
+        probes <= PROBES && [true, false].into_iter().all(changes_nothing)
+    }
 }
 
 fn decode<V: DeserializeOwned>(stored: &[u8], tracker: &mut Tracker) -> io::Result<V> {
@@ -109,7 +108,7 @@ fn decode<V: DeserializeOwned>(stored: &[u8], tracker: &mut Tracker) -> io::Resu
 }
 
 /// Why a state with these losses is not restored.
-pub(super) fn refusal(lost: &[Loss], counted: Counted) -> Unreadable {
+pub(super) fn refusal(lost: &[String], counted: Counted) -> Unreadable {
     let cure = if counted == Counted::All {
         "give a renamed field its stored name, with `#[serde(rename = \"...\")]`. Keep an obsolete field with its type \
          and `#[serde(default, skip_serializing)]`, or empty it first with the earlier program and take a snapshot"
@@ -119,7 +118,7 @@ pub(super) fn refusal(lost: &[Loss], counted: Counted) -> Unreadable {
          and take a snapshot"
     };
     let why = format!("this program would ignore stored values ({}), and then lose them: {cure}", names(lost));
-    Unreadable { ignored: lost.first().map(|loss| loss.path.escape_debug().to_string()), ..Unreadable::as_a_whole(why) }
+    Unreadable { ignored: lost.first().map(|path| path.escape_debug().to_string()), ..Unreadable::as_a_whole(why) }
 }
 
 /// Whether a restore has failed with such a [`refusal`], and so has read all of an intact state.
@@ -128,8 +127,8 @@ pub(crate) fn ignores_values(error: &io::Error) -> bool {
     cause.is_some_and(|cause| cause.ignored.is_some())
 }
 
-fn names(lost: &[Loss]) -> String {
-    let quoted = lost.iter().map(|loss| format!("`{}`", loss.path.escape_debug()));
+fn names(lost: &[String]) -> String {
+    let quoted = lost.iter().map(|path| format!("`{}`", path.escape_debug()));
     let list = quoted.take(NAMED).collect::<Vec<_>>().join(", ");
     match lost.len().saturating_sub(NAMED) {
         0 => list,

@@ -18,8 +18,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
-use super::losses::{confirmed, refusal};
-use super::stored_fields::{Counted, Loss, StoredFields};
+use super::losses::{prober, refusal};
+use super::stored_fields::{Counted, StoredFields};
 use super::{STATE_DEPTH, Unreadable, read_with};
 
 /// The bytes that are kept while a snapshot is streamed. They serve callers that cannot rewind their input.
@@ -57,7 +57,7 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     counted: Counted,
 ) -> Decoded<T> {
     let unread = |error: io::Error| (error.kind(), Unreadable::as_a_whole(error));
-    let unless_lost = |state, lost: Vec<Loss>| {
+    let unless_lost = |state, lost: Vec<String>| {
         if lost.is_empty() { Ok(state) } else { Err((io::ErrorKind::InvalidData, refusal(&lost, counted))) }
     };
 
@@ -67,9 +67,18 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
         // The limit only counts what is read behind the head.
         let mut rest = from.take(u64::MAX);
         let stream = BufReader::new(bytes.as_slice().chain(&mut rest));
-        let (kind, mut why) = match decode::<T>(Deserializer::new(stream), counted) {
-            Ok((state, lost)) if lost.iter().all(|loss| loss.probe.is_none()) => return unless_lost(state, lost),
-            Ok(_) => (io::ErrorKind::InvalidData, Unreadable::as_a_whole("some stored values are not written again")),
+        let (kind, mut why) = match decode::<T>(Deserializer::new(stream)) {
+            Ok((state, stored)) => {
+                let mut needs_probe = false;
+                let lost = stored.losses(&state, counted, &mut |_| {
+                    needs_probe = true;
+                    true
+                });
+                if !needs_probe {
+                    return unless_lost(state, lost);
+                }
+                (io::ErrorKind::InvalidData, Unreadable::as_a_whole("some stored values are not written again"))
+            }
             Err((kind, why)) if may_borrow(kind, &why) => (kind, why),
             Err(failed) => return Err(failed),
         };
@@ -80,8 +89,8 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     }
 
     from.read_to_end(&mut bytes).map_err(unread)?;
-    let (state, lost) = decode::<T>(Deserializer::from_read_ref(&bytes), counted)?;
-    let lost = confirmed(&bytes, &state, lost);
+    let (state, stored) = decode::<T>(Deserializer::from_read_ref(&bytes))?;
+    let lost = stored.losses(&state, counted, &mut prober(&bytes, &state));
     unless_lost(state, lost)
 }
 
@@ -93,17 +102,13 @@ fn may_borrow(kind: io::ErrorKind, error: &Unreadable) -> bool {
     kind == io::ErrorKind::InvalidData && !has_other_cause
 }
 
-fn decode<'de, T: Serialize + DeserializeOwned>(
+fn decode<'de, T: DeserializeOwned>(
     deserializer: Deserializer<impl ReadSlice<'de>, impl SerializerConfig>,
-    counted: Counted,
-) -> Decoded<(T, Vec<Loss>)> {
+) -> Decoded<(T, StoredFields)> {
     let mut tracker = Tracker::with_fields(StoredFields::new());
     let deserializer = deserializer.with_human_readable();
     match read_with(tracker.follow(PhantomData::<T>), deserializer, STATE_DEPTH) {
-        Ok(state) => {
-            let lost = tracker.stored.losses(&state, counted);
-            Ok((state, lost))
-        }
+        Ok(state) => Ok((state, tracker.stored)),
         Err(error) => {
             let why = error.to_string();
             let field = tracker.failed_field(&why).escape_debug().to_string();

@@ -2,7 +2,7 @@
 //!
 //! A snapshot is streamed and may be large, so only its shape is kept: a tree of its fields, in which the items of a
 //! list or a map share one node. A field that the type ignores, or reads through serde's buffer, also keeps samples of
-//! its values. A sample that is not written again is a [`Loss`].
+//! its values. A sample that is not written again is a loss.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -41,20 +41,24 @@ pub(super) enum Counted {
     RenamedInCommand,
 }
 
-/// A stored field whose values are not written again.
-pub(super) struct Loss {
-    pub(super) path: String,
-    /// No decoder sees what serde drops from its buffer, and the type may have converted the value instead. So such a
-    /// loss is certain only if [another value](StoredFields::probing) in place of this scalar changes nothing.
-    pub(super) probe: Option<u64>,
-}
-
 #[derive(Clone, Copy)]
 struct Sample {
     hash: u64,
-    /// As [`Loss::probe`].
+    /// Its number among the buffered values. No decoder sees what serde drops from its buffer, and the type may have
+    /// converted the value instead. So its loss is certain only if [another value](Probe) in its place changes nothing.
     probe: Option<u64>,
 }
+
+/// Replaces one buffered value while the whole is decoded.
+#[derive(Clone, Copy)]
+pub(super) struct Probe {
+    pub(super) number: u64,
+    /// The other value is either bytes that are not UTF-8, or `true`. Hardly any type accepts both.
+    pub(super) is_bytes: bool,
+}
+
+/// Says whether the type ignores the buffered value with this number.
+pub(super) type IsIgnored<'a> = &'a mut dyn FnMut(u64) -> bool;
 
 #[derive(Default)]
 struct Field {
@@ -69,6 +73,8 @@ struct Field {
     is_in_buffer: bool,
     /// Its value was ignored or buffered. Otherwise the type has certainly read it.
     is_sampled: bool,
+    /// The number of its first buffered value.
+    first_buffered: Option<u64>,
     /// A sample was taken here or below.
     had_values: bool,
     /// The scalars that are not empty, until they are written again.
@@ -99,9 +105,9 @@ pub(super) struct StoredFields {
     /// The first one is the value as a whole.
     fields: Vec<Field>,
     pub(super) at: Position,
-    /// The number of ignored and buffered scalars so far.
-    scalars: u64,
-    probe: Option<u64>,
+    /// The number of buffered values so far.
+    buffered: u64,
+    probe: Option<Probe>,
 }
 
 impl StoredFields {
@@ -109,15 +115,14 @@ impl StoredFields {
         Self { fields: vec![Field { is_written: true, ..Field::default() }], at: Some(0), ..Self::default() }
     }
 
-    /// Has the scalar with this number replaced while it is decoded.
-    pub(super) fn probing(scalar: u64) -> Self {
-        Self { probe: Some(scalar), ..Self::default() }
+    pub(super) fn probing(probe: Probe) -> Self {
+        Self { probe: Some(probe), ..Self::default() }
     }
 
-    /// Whether the latest scalar is to be replaced.
+    /// The probe that replaces the latest buffered value.
     #[inline]
-    pub(super) fn take_probe(&mut self) -> bool {
-        self.probe.take_if(|probe| *probe == self.scalars).is_some()
+    pub(super) fn take_probe(&mut self) -> Option<Probe> {
+        self.probe.take_if(|probe| probe.number == self.buffered)
     }
 
     /// Goes to the field of this name. The empty name leads to the values of a map.
@@ -150,20 +155,22 @@ impl StoredFields {
 
     /// Notes that the current value is ignored or buffered.
     #[inline]
-    pub(super) fn begin_samples(&mut self) {
+    pub(super) fn begin_samples(&mut self, is_buffered: bool) {
+        self.buffered += u64::from(is_buffered);
         if let Some(at) = self.at {
-            self.fields[at].is_sampled = true;
+            let field = &mut self.fields[at];
+            field.is_sampled = true;
+            field.first_buffered = field.first_buffered.or(is_buffered.then_some(self.buffered));
         }
     }
 
     /// Notes a scalar of such a value.
     pub(super) fn sample(&mut self, is_buffered: bool, hash: impl FnOnce() -> u64) {
-        self.scalars += 1;
         let Some(mut at) = self.at.filter(|at| self.fields[*at].samples.len() < SAMPLES) else {
             return;
         };
 
-        let sample = Sample { hash: hash(), probe: is_buffered.then_some(self.scalars) };
+        let sample = Sample { hash: hash(), probe: is_buffered.then_some(self.buffered) };
         let field = &mut self.fields[at];
         if sample.hash == 0 {
             field.zero.get_or_insert(sample);
@@ -175,8 +182,8 @@ impl StoredFields {
         }
     }
 
-    /// The fields that `value`, which was decoded from the stored one, seems to have lost.
-    pub(super) fn losses(mut self, value: &impl Serialize, counted: Counted) -> Vec<Loss> {
+    /// The paths of the fields that `value`, which was decoded from the stored one, has lost.
+    pub(super) fn losses(mut self, value: &impl Serialize, counted: Counted, is_ignored: IsIgnored<'_>) -> Vec<String> {
         let counts_zeros = counted == Counted::RenamedInCommand;
         if !self.fields[0].had_values && !counts_zeros {
             return Vec::new();
@@ -198,9 +205,20 @@ impl StoredFields {
             }
         }
 
-        let counts = |at: &usize| counted == Counted::All || self.has_renamed(self.fields[*at].parent, &lost);
-        let counted = lost.iter().filter(|(at, _)| counts(at));
-        counted.map(|(at, probe)| Loss { path: self.path(*at), probe: *probe }).collect()
+        // Each probe decodes the whole value, so a first round without any leaves only the losses that may count.
+        self.keep_counted(&mut lost, counted, &mut |_| true);
+        lost.retain(|_, probe| probe.is_none_or(&mut *is_ignored));
+        self.keep_counted(&mut lost, counted, is_ignored);
+        lost.into_keys().map(|at| self.path(at)).collect()
+    }
+
+    fn keep_counted(&self, lost: &mut BTreeMap<usize, Option<u64>>, counted: Counted, is_ignored: IsIgnored<'_>) {
+        if counted == Counted::All {
+            return;
+        }
+        let mut parents: BTreeSet<_> = lost.keys().map(|at| self.fields[*at].parent).collect();
+        parents.retain(|parent| self.has_renamed(*parent, lost, is_ignored));
+        lost.retain(|at, _| parents.contains(&self.fields[*at].parent));
     }
 
     /// Marks what `value` writes. Returns the samples that it does not write in any field that was not stored.
@@ -267,11 +285,14 @@ impl StoredFields {
     }
 
     /// Whether a struct writes more fields that were not stored than it has read under an `alias`.
-    fn has_renamed(&self, parent: usize, lost: &BTreeMap<usize, Option<u64>>) -> bool {
+    fn has_renamed(&self, parent: usize, lost: &BTreeMap<usize, Option<u64>>, is_ignored: IsIgnored<'_>) -> bool {
         let is_alias = |at: &&usize| {
             let field = &self.fields[**at];
-            let was_read = !field.is_sampled || (field.had_values && !lost.contains_key(at));
-            was_read && !field.is_written && !field.is_skipped
+            if field.is_written || field.is_skipped || lost.contains_key(at) {
+                return false;
+            }
+            // An empty value is neither lost nor found elsewhere, so only a probe shows whether it was read.
+            !field.is_sampled || field.had_values || field.first_buffered.is_some_and(|number| !is_ignored(number))
         };
         let outer = &self.fields[parent];
         !outer.is_full && outer.added.len() > outer.children.values().filter(is_alias).count()

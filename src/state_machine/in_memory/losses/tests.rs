@@ -70,6 +70,14 @@ struct User {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
+struct Optional {
+    name: String,
+    tel: Option<String>,
+    #[serde(alias = "mail")]
+    email: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(tag = "kind")]
 enum Tagged<T> {
     One(T),
@@ -157,6 +165,21 @@ fn an_obsolete_field_that_keeps_its_type_is_not_lost() {
 }
 
 #[test]
+fn an_obsolete_field_of_bytes_is_not_lost_in_a_buffer() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Key {
+        #[serde(skip_serializing, rename = "secret", deserialize_with = "any_bytes")]
+        _secret: (),
+    }
+    fn any_bytes<'de, D: serde::Deserializer<'de>>(decoder: D) -> Result<(), D::Error> {
+        decoder.deserialize_bytes(serde::de::IgnoredAny).map(drop)
+    }
+
+    assert_in_each_form!(lost::<Key>(=> json!({"secret": "a"})), "");
+    assert_in_each_form!(lost::<Key>(=> json!({"secret": "a", "salt": "b"})), "salt");
+}
+
+#[test]
 fn a_value_that_is_converted_in_a_buffer_is_not_lost() {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -212,6 +235,13 @@ fn a_newer_program_may_add_fields_but_not_rename_them() {
     let with_alias = json!({"name": "ann", "tel": null, "mail": "a", "limit": 10});
     assert_in_each_form!(lost_from::<User>(2, => with_alias), "");
     assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "a"})), "phone");
+
+    for mail in [json!(""), Value::Null] {
+        let stored = json!({"name": "ann", "tel": null, "mail": mail, "limit": 10});
+        assert_in_each_form!(lost_from::<Optional>(2, => stored.clone()), "");
+        assert_in_each_form!(lost_in_replay::<Optional>(=> stored), "");
+    }
+    assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "", "fax": ""})), "phone");
 
     // Another struct lacks the field.
     let apart = json!({"a": [added], "b": [{"name": "bob"}]});
