@@ -17,7 +17,8 @@ fn a_request_takes_memory_in_proportion_to_its_size() {
     }
     let long_key_around_many = [0, 8, 1, 6, 0, 15, 4, 255];
     let many_below_a_long_path = [0, 6, 120, 4, 255];
-    for input in [&long_key_around_many[..], &many_below_a_long_path] {
+    let more_below_a_long_path = [0, 6, 120, 3, 3, 4, 255, 4, 255, 4, 255];
+    for input in [&long_key_around_many[..], &many_below_a_long_path, &more_below_a_long_path] {
         assert_eq!(fuzz::request(input, allocated), Ok(()), "{input:?}");
     }
 

@@ -62,6 +62,12 @@ pub(super) struct Tracker {
     /// The fields and variants around the current value, each after a dot. An error leaves it as it is.
     path: String,
     depth: usize,
+    /// The levels of serde's buffer around the current value.
+    buffer_depth: usize,
+    /// The values that serde holds at worst: a recursive `untagged` enum copies its buffer at each level.
+    copies: usize,
+    /// Decoding fails beyond these, before serde has made any copy.
+    most_copies: Option<usize>,
     request: Request,
     at_key: bool,
     /// An enum has been requested, and the decoder has not come to its variant.
@@ -87,6 +93,15 @@ impl Tracker {
     #[cfg(feature = "grpc")]
     pub(super) fn of_query() -> Self {
         Self { reports_tags: false, ..Self::new(Mode::Plain) }
+    }
+
+    pub(super) fn with_most_copies(most: usize) -> Self {
+        Self { most_copies: Some(most), ..Self::new(Mode::Plain) }
+    }
+
+    #[inline]
+    pub(super) fn has_too_many_copies(&self) -> bool {
+        self.most_copies.is_some_and(|most| self.copies > most)
     }
 
     pub(super) fn with_fields(stored: StoredFields) -> Self {
@@ -265,7 +280,13 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
             return if probe.is_bytes { visitor.visit_bytes(PROBE) } else { visitor.visit_bool(true) };
         }
 
+        tracker.buffer_depth += 1;
+        tracker.copies += tracker.buffer_depth;
+        if tracker.has_too_many_copies() {
+            return Err(Error::custom("too many copies"));
+        }
         let value = inner.deserialize_any(tracker.follow(visitor));
+        tracker.buffer_depth -= 1;
         tracker.request = Request::Any;
         value
     }

@@ -10,14 +10,20 @@ use super::requests::{Rules, UnknownFields, with_rules};
 use super::unknown_fields::read_command;
 
 /// The bytes of memory that a byte of a request may take, and those that any request may take.
-const FACTOR: usize = 100;
-const ALLOWANCE: usize = 16 << 10;
+const BOUND: Bound = Bound { factor: 100, allowance: 16 << 10 };
+/// The same for a type that serde copies at each level.
+const BOUND_WITH_COPIES: Bound = Bound { factor: 400, allowance: 5 << 20 };
 /// The longest refusal, which may quote an escaped path.
 const REFUSAL: usize = 8 << 10;
 /// A request grows no further from this size on.
 const SIZE: usize = 64 << 10;
 /// The fields and variants of the types below.
 const NAMES: [&str; 6] = ["type", "Set", "to", "then", "all", "labels"];
+
+struct Bound {
+    factor: usize,
+    allowance: usize,
+}
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -46,6 +52,14 @@ struct Flat {
     labels: BTreeMap<String, u8>,
 }
 
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Tree {
+    Leaf(Measured<u8>),
+    Map(BTreeMap<String, Tree>),
+    List(Vec<Tree>),
+}
+
 /// Makes a request of `bytes`, and decodes it as the client edge does, as several types. Its memory must be in
 /// proportion to its size, and a refusal must be short. `allocated` returns the bytes of the heap that are in use.
 ///
@@ -57,12 +71,14 @@ pub fn request(bytes: &[u8], allocated: fn() -> usize) -> Result<(), String> {
     maker.value(0);
 
     let checks = [check::<Plain>, check::<Variants>, check::<Tagged>, check::<Flat>];
-    checks.iter().try_for_each(|check| check(&maker.request, rules, allocated))
+    checks.iter().try_for_each(|check| check(&maker.request, rules, BOUND, allocated))?;
+    check::<Tree>(&maker.request, rules, BOUND_WITH_COPIES, allocated)
 }
 
 fn check<C: Serialize + DeserializeOwned>(
     request: &[u8],
     rules: Rules,
+    bound: Bound,
     allocated: fn() -> usize,
 ) -> Result<(), String> {
     let before = allocated();
@@ -72,7 +88,7 @@ fn check<C: Serialize + DeserializeOwned>(
 
     let taken = HEAP.get().most - before;
     let refusal = decoded.err().map_or(0, |error| error.to_string().len());
-    if taken > FACTOR * request.len() + ALLOWANCE || refusal > REFUSAL {
+    if taken > bound.factor * request.len() + bound.allowance || refusal > REFUSAL {
         let kind = std::any::type_name::<C>();
         return Err(format!("a {kind} of {} bytes took {taken}, and its refusal has {refusal}", request.len()));
     }
@@ -94,7 +110,8 @@ fn measure() {
     HEAP.set(Heap { most: heap.most.max((heap.allocated)()), ..heap });
 }
 
-/// Measures the heap at the end of each pass over a command, when the checks hold all that they have gathered.
+/// Measures the heap at the end of each pass over a value: for a command, when the checks hold all that they have
+/// gathered, and for a leaf, when serde holds all its copies.
 struct Measured<C>(C);
 
 impl<'de, C: Deserialize<'de>> Deserialize<'de> for Measured<C> {

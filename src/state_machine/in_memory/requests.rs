@@ -15,8 +15,12 @@ use super::{COMMAND_DEPTH, Unreadable, may_be_too_deep, read, read_with};
 
 /// What a derived `Deserialize` says it expects in place of a variant's name.
 const EXPECTED_VARIANT: &str = "expected variant identifier";
+/// How often serde may have to copy a value, for each byte of a client's request. No flatter request can exceed that.
+const COPIES_PER_BYTE: usize = 8;
+/// The copies that any request may need, which take 4 MiB.
+const FREE_COPIES: usize = 1 << 17;
 
-/// What a request is held to beyond its type. The default adds nothing, as for an entry of the log.
+/// What a request is held to beyond its type. An entry of the log is held to nothing.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Rules {
     pub(crate) is_from_json: bool,
@@ -38,12 +42,12 @@ pub(crate) enum UnknownFields {
 thread_local! {
     /// Neither `StateMachine::decode` nor the host's function for queries has a parameter for this. It also reaches an
     /// `InMemory` that the host has wrapped.
-    static RULES: Cell<Rules> = Cell::default();
+    static RULES: Cell<Option<Rules>> = const { Cell::new(None) };
 }
 
 /// Runs `decode`, which must not unwind. The first request that it reads is held to the `rules`.
 pub(crate) fn with_rules<T>(rules: Rules, decode: impl FnOnce() -> T) -> T {
-    RULES.set(rules);
+    RULES.set(Some(rules));
     let decoded = decode();
     RULES.take();
     decoded
@@ -70,9 +74,13 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
     new_tracker: impl FnOnce() -> Tracker,
     first_unknown: impl FnOnce(&V, &Tracker) -> Option<String>,
 ) -> io::Result<V> {
-    let rules = RULES.take();
-    // What the type has written states true lengths. The pass that this saves makes up for the tracker.
-    if rules.unknown_fields != UnknownFields::Lost || may_be_too_deep(bytes) {
+    let Some(rules) = RULES.take() else {
+        return read_request(bytes);
+    };
+    if rules.unknown_fields != UnknownFields::Lost {
+        check_memory::<V>(bytes)?;
+    } else if may_be_too_deep(bytes) {
+        // What the type has written states true lengths. The pass that this saves makes up for the tracker.
         check_nesting(bytes)?;
     }
     if rules.is_from_json {
@@ -101,6 +109,28 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
 /// states, before a collection reserves room for it.
 fn check_nesting(bytes: &[u8]) -> io::Result<()> {
     read::<IgnoredAny>(bytes, COMMAND_DEPTH).map(drop)
+}
+
+/// As [`check_nesting`], and refuses a request of which serde's buffers might hold too many copies.
+fn check_memory<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
+    if read::<IgnoredAny>(bytes, COPIES_PER_BYTE).is_ok() {
+        return Ok(());
+    }
+    check_nesting(bytes)?;
+
+    let most = COPIES_PER_BYTE * bytes.len() + FREE_COPIES;
+    if COMMAND_DEPTH * bytes.len() <= most {
+        return Ok(());
+    }
+    // The pass that follows reports any other mistake.
+    let mut tracker = Tracker::with_most_copies(most);
+    let _ = follow::<V>(bytes, &mut tracker);
+    if tracker.has_too_many_copies() {
+        let why = "too many values are nested deeply within `untagged`, `tag`, `flatten` or a JSON value, where each \
+                   level may copy them: nest them less deeply, or send them in several requests";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(())
 }
 
 fn check_json_rules<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
@@ -238,6 +268,33 @@ mod tests {
         let added = decode(&json!({ "Add": { "amount": u64::MAX } }), true);
         let amount = u64::MAX.into();
         assert_eq!(added, Ok(Command::Add { amount }));
+    }
+
+    #[test]
+    fn a_client_cannot_make_serde_copy_a_request_at_each_level() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(untagged)]
+        enum Tree {
+            Leaf(u8),
+            List(Vec<Tree>),
+        }
+        #[derive(Deserialize)]
+        struct Plain(#[allow(dead_code, reason = "it is only decoded")] Vec<Plain>);
+
+        let nested = |depth, width| {
+            let wide = json!(vec![[0; 0]; width]);
+            to_bytes(&(0..depth).fold(wide, |inner, _| json!([inner]))).expect("encoded")
+        };
+        let as_tree = |bytes: &[u8]| with_rules(Rules::default(), || read_query::<Tree>(bytes)).map(drop);
+
+        let deep_and_wide = nested(50, 4_000);
+        let why = as_tree(&deep_and_wide).expect_err("refused").to_string();
+        assert!(why.contains("nest them less deeply"), "{why}");
+
+        as_tree(&nested(100, 1_000)).expect("it is small");
+        as_tree(&nested(6, 30_000)).expect("it is flat");
+        read_query::<Tree>(&deep_and_wide).expect("an entry of the log is always decoded");
+        with_rules(Rules::default(), || read_query::<Plain>(&deep_and_wide)).expect("this type has no buffer");
     }
 
     #[test]
