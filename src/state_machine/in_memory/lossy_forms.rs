@@ -3,6 +3,9 @@
 //! A `Some` around a value that is written as nil is read as `None`, and a field that `skip_serializing_if` leaves out
 //! gets its default. Whether that changes the command depends on its `Deserialize`, so a command with either form is
 //! decoded. The two are compared by how often each field has a form, since a hash set changes its order.
+//!
+//! A struct with `flatten` is written as a map of unknown length, and does not tell which fields it leaves out. So it
+//! is always decoded, and must not gain entries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,12 +25,25 @@ enum Form {
     Skipped,
     /// The field contains a `Some` that is written as nil.
     SomeNil,
+    /// A map of unknown length begins.
+    Flattened,
+    /// An entry of such a map.
+    FlatEntry,
+}
+
+/// How often a command has each form that may lose a value.
+#[derive(Default, PartialEq)]
+struct Counts {
+    skipped: usize,
+    nils: usize,
+    flattened: usize,
+    flat_entries: usize,
 }
 
 /// Fails if `encoded` would be decoded to another value than this `command`, because of one of these forms.
 pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]) -> io::Result<()> {
     let forms = count_lossy(command);
-    if forms == (0, 0) {
+    if forms == Counts::default() {
         return Ok(());
     }
     // The node refuses a command that cannot be decoded at all, and says why.
@@ -43,40 +59,49 @@ pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]
     each_form(command, |form, field| *gained.entry((form, field)).or_default() -= 1);
 
     let is_filled = |field| gained.get(&(Form::Written, field)).is_some_and(|count| *count > 0);
+    let within = |field: Name| if field.is_empty() { String::new() } else { format!(" in `{field}`") };
     let why = gained.iter().find_map(|(&(form, field), &count)| match form {
         Form::SomeNil if count < 0 => Some(format!(
             "`Some(None)`, `Some(())` or a `Some` of null{} would be decoded as `None`: use an enum in its place",
-            if field.is_empty() { String::new() } else { format!(" in `{field}`") }
+            within(field)
         )),
         Form::Skipped if count < 0 && is_filled(field) => Some(format!(
             "`{field}` is left out, and would be decoded as another value: make its `skip_serializing_if` agree with \
              its `default`"
+        )),
+        Form::FlatEntry if count > 0 => Some(format!(
+            "a field in or beside `flatten`{} is left out, and would be decoded as another value: make its \
+             `skip_serializing_if` agree with its `default`",
+            within(field)
         )),
         _ => None,
     });
     why.map_or(Ok(()), |why| Err(io::Error::other(why)))
 }
 
-/// Counts the skipped fields, and each `Some` that is written as nil. This allocates nothing.
-fn count_lossy(command: &impl Serialize) -> (usize, usize) {
-    let mut skipped = 0;
-    let mut nils = 0;
-    each_form(command, |form, _| {
-        skipped += usize::from(form == Form::Skipped);
-        nils += usize::from(form == Form::SomeNil);
+/// This allocates nothing.
+fn count_lossy(command: &impl Serialize) -> Counts {
+    let mut counts = Counts::default();
+    each_form(command, |form, _| match form {
+        Form::Written => {}
+        Form::Skipped => counts.skipped += 1,
+        Form::SomeNil => counts.nils += 1,
+        Form::Flattened => counts.flattened += 1,
+        Form::FlatEntry => counts.flat_entries += 1,
     });
-    (skipped, nils)
+    counts
 }
 
 fn each_form(command: &impl Serialize, mut visit: impl FnMut(Form, Name)) {
     // The command has just been encoded or decoded. If its type fails now, the forms up to there are all that is known.
-    let _ = command.serialize(Search { field: "", visit: &mut visit });
+    let _ = command.serialize(Search { field: "", is_flat: false, visit: &mut visit });
 }
 
 /// A serializer that reports forms, and returns whether its value is written as nil.
 struct Search<'a, F> {
     /// The innermost field around the value.
     field: Name,
+    is_flat: bool,
     visit: &'a mut F,
 }
 
@@ -84,7 +109,7 @@ type IsNil = Result<bool, Error>;
 
 impl<F: FnMut(Form, Name)> Search<'_, F> {
     fn part(&mut self, field: Name, value: &(impl Serialize + ?Sized)) -> IsNil {
-        value.serialize(Search { field, visit: &mut *self.visit })
+        value.serialize(Search { field, is_flat: false, visit: &mut *self.visit })
     }
 }
 
@@ -117,8 +142,15 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
     }
     methods! { Self = |search| search;
         serialize_seq(Option<usize>) serialize_tuple(usize) serialize_tuple_struct(Name, usize)
-        serialize_map(Option<usize>) serialize_struct(Name, usize)
+        serialize_struct(Name, usize)
         serialize_tuple_variant(Name, u32, Name, usize) serialize_struct_variant(Name, u32, Name, usize)
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Self, Error> {
+        if len.is_none() {
+            (self.visit)(Form::Flattened, self.field);
+        }
+        Ok(Self { is_flat: len.is_none(), ..self })
     }
 
     fn serialize_some<T: Serialize + ?Sized>(mut self, value: &T) -> IsNil {
@@ -144,14 +176,14 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
 }
 
 macro_rules! collections {
-    ($($kind:ident: $($method:ident)*;)*) => {$(
+    ($($kind:ident: $method:ident;)*) => {$(
         impl<F: FnMut(Form, Name)> ser::$kind for Search<'_, F> {
             type Ok = bool;
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Error> {
+            fn $method<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Error> {
                 self.part(self.field, part).map(drop)
-            })*
+            }
 
             fn end(self) -> IsNil {
                 Ok(false)
@@ -165,7 +197,26 @@ collections! {
     SerializeTuple: serialize_element;
     SerializeTupleStruct: serialize_field;
     SerializeTupleVariant: serialize_field;
-    SerializeMap: serialize_key serialize_value;
+}
+
+impl<F: FnMut(Form, Name)> ser::SerializeMap for Search<'_, F> {
+    type Ok = bool;
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        if self.is_flat {
+            (self.visit)(Form::FlatEntry, self.field);
+        }
+        self.part(self.field, key).map(drop)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.part(self.field, value).map(drop)
+    }
+
+    fn end(self) -> IsNil {
+        Ok(false)
+    }
 }
 
 macro_rules! structs {
@@ -192,3 +243,40 @@ macro_rules! structs {
 }
 
 structs! { SerializeStruct SerializeStructVariant }
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::super::to_bytes;
+    use super::check;
+
+    #[derive(Serialize, Deserialize)]
+    struct Job {
+        #[serde(default = "three", skip_serializing_if = "Option::is_none")]
+        priority: Option<u8>,
+        #[serde(flatten)]
+        retry: Retry,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Retry {
+        #[serde(default = "three", skip_serializing_if = "Option::is_none")]
+        times: Option<u8>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pause: Option<u8>,
+    }
+
+    fn three() -> Option<u8> {
+        Some(3)
+    }
+
+    #[test]
+    fn a_field_in_or_beside_flatten_is_left_out_only_if_it_is_decoded_as_it_was() {
+        for (priority, times) in [(None, Some(1)), (Some(1), None), (Some(1), Some(1))] {
+            let job = Job { priority, retry: Retry { times, pause: None } };
+            let checked = check(&job, &to_bytes(&job).expect("encoded"));
+            assert_eq!(checked.is_ok(), priority == times, "{checked:?}");
+        }
+    }
+}
