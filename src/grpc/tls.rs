@@ -11,18 +11,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 
 use crate::quic::certs::expiry::{self, End};
 use crate::quic::certs::is_ca_from_secret;
 use crate::quic::certs::revocations::Revocations;
-use crate::quic::company::verifier::Usage;
+use crate::quic::company::verifier::{ServerRule, Usage, verify_servers};
 use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
@@ -344,11 +345,16 @@ impl EdgeIdentity {
         Ok(Arc::new(config))
     }
 
-    fn own_server_verifier(&self) -> Result<Arc<WebPkiServerVerifier>, EdgeTlsError> {
-        WebPkiServerVerifier::builder_with_provider(self.roots()?, provider())
-            .with_crls(self.crls.iter().cloned())
-            .build()
-            .map_err(mismatch)
+    fn own_server_rule(&self) -> Result<Box<ServerRule>, EdgeTlsError> {
+        let builder = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider());
+        let verifier = builder.with_crls(self.crls.iter().cloned()).build().map_err(mismatch)?;
+        // webpki reads only the first list of a CA, and joined files may begin with a stale one.
+        let revoked = Revocations::new(&self.crls, &[]);
+
+        Ok(Box::new(move |chain, dialled, now| {
+            verifier.verify_server_cert(chain.leaf, chain.intermediates, dialled, &[], now)?;
+            if revoked.names(chain.leaf) { Err(CertificateError::Revoked.into()) } else { Ok(()) }
+        }))
     }
 
     /// The cluster that a client's certificate from the cluster's own CA names.
@@ -371,7 +377,7 @@ impl EdgeIdentity {
             .map_err(mismatch)?;
         let builder = match self.company.cas.clone() {
             Some(cas) => self.verify_company_servers(cas, builder)?,
-            None => builder.with_webpki_verifier(self.own_server_verifier()?),
+            None => verify_servers(builder, self.own_server_rule()?),
         };
 
         let (chain, key) = self.presented();
@@ -433,4 +439,35 @@ fn check_key(path: &Path, access: KeyAccess) -> Result<(), EdgeTlsError> {
             EdgeTlsError::Read { path: path.to_owned(), source: io::Error::new(io::ErrorKind::PermissionDenied, other) }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls_pki_types::ServerName;
+
+    use super::*;
+    use crate::quic::certs::{InitOptions, LEAF_DAYS, Revoke, init, revoke};
+    use crate::quic::company::verifier::Chain;
+
+    #[test]
+    fn a_client_refuses_a_node_that_any_list_of_its_ca_names() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let hosts = vec!["localhost".to_owned()];
+        let options = InitOptions { label: "test".into(), nodes: vec![1, 2], hosts, days: LEAF_DAYS };
+        init(dir.path(), &options).expect("issued");
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect(name);
+        let stale = read("client-ca.crl");
+        revoke(dir.path(), &Revoke::Node(1)).expect("revoked");
+
+        let [ca, cert, key] = ["client-ca.pem", "clients/operator.pem", "clients/operator.key"].map(read);
+        let client = EdgeIdentity::from_pem(&ca, &cert, &key, &(stale + &read("client-ca.crl"))).expect("an identity");
+        let rule = client.own_server_rule().expect("a rule");
+        let verdict = |file| {
+            let leaf = CertificateDer::from_pem_slice(read(file).as_bytes()).expect("a certificate");
+            let dialled = ServerName::try_from("localhost").expect("a name");
+            rule(Chain { leaf: &leaf, intermediates: &[] }, &dialled, UnixTime::now())
+        };
+        assert_eq!(verdict("node-1/edge.pem"), Err(CertificateError::Revoked.into()));
+        assert_eq!(verdict("node-2/edge.pem"), Ok(()));
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{WantsClientCert, verify_server_name};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
@@ -131,12 +130,12 @@ impl EdgeIdentity {
         let expected = self.company.server.clone().ok_or_else(|| mismatch(unstated))?;
         let own = match self.ca.is_empty() {
             true => None,
-            false => Some((self.own_server_verifier()?, self.own_cluster()?)),
+            false => Some((self.own_server_rule()?, self.own_cluster()?)),
         };
 
         Ok(verify_servers(builder, move |chain, dialled, now| {
-            let own = own.as_ref().map(|(verifier, cluster)| {
-                verifier.verify_server_cert(chain.leaf, chain.intermediates, dialled, &[], now)?;
+            let own = own.as_ref().map(|(rule, cluster)| {
+                rule(chain, dialled, now)?;
                 cas.check_absent(chain)?;
                 check_edge_of(*cluster, chain.leaf).map_err(refusal)
             });

@@ -119,7 +119,7 @@ pub(crate) fn explain_own(error: &Error, chain: Chain<'_>) -> String {
 }
 
 type ClientRule = dyn Fn(Chain<'_>, UnixTime) -> Result<(), Error> + Send + Sync;
-type ServerRule = dyn Fn(Chain<'_>, &ServerName<'_>, UnixTime) -> Result<(), Error> + Send + Sync;
+pub(crate) type ServerRule = dyn Fn(Chain<'_>, &ServerName<'_>, UnixTime) -> Result<(), Error> + Send + Sync;
 
 /// Verifies clients by `rule`, which has to verify their whole chain. `hints` are the subjects of all trusted CAs.
 pub(crate) fn client_verifier(
