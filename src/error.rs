@@ -3,8 +3,6 @@
 use crate::config::ConfigError;
 pub use crate::core::{ChangeError, TransferError};
 use crate::network::ForwardOutcome;
-#[doc(hidden)]
-pub use crate::released::error::*;
 use crate::state_machine::CommandError;
 use crate::types::{LogIndex, NodeId, Term};
 

@@ -126,8 +126,7 @@ pub mod node;
 mod os;
 pub mod proto;
 pub mod quic;
-mod released;
-// The router's files lie with the rest of Conveyor's control plane, and the released path leads to them.
+// The router's files lie with the rest of Conveyor's control plane.
 #[path = "conveyor/router/mod.rs"]
 pub mod router;
 #[cfg(feature = "server")]
@@ -174,8 +173,6 @@ pub use node::{
 #[doc(inline)]
 pub use quic::{CongestionControl, Credentials, PeerCompression, Secret};
 pub use quic::{RaftTransport, RaftTransportService};
-#[doc(hidden)]
-pub use released::error::*;
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
 #[doc(inline)]
 pub use state_machine::{

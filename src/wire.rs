@@ -14,8 +14,6 @@ pub mod fuzz;
 mod header;
 mod hello;
 pub(crate) mod query;
-#[doc(hidden)]
-pub mod raw;
 #[cfg(test)]
 mod tests;
 

@@ -161,7 +161,7 @@ mod tests {
     fn make_named(store: &BackupStore, id: BackupId, index: LogIndex, time_us: Micros) -> BackupId {
         let machine = RouterStateMachine::new();
         let info = BackupInfo { time_us, ..info(index, machine.digest()) };
-        store.create(&id, machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made").id
+        store.create(&id, machine.freeze(), Compression::None, &job(), |_| Ok(info.clone())).expect("made").id
     }
 
     fn make(store: &BackupStore, series: Series, index: LogIndex, is_confirmed: bool) -> BackupId {

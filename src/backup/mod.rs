@@ -49,5 +49,3 @@ pub use verify::{Verified, verify, verify_file};
 
 #[doc(hidden)]
 pub use crate::os::naming::{rename_new, sync_names};
-#[doc(hidden)]
-pub use crate::released::backup::*;

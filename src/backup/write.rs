@@ -37,33 +37,12 @@ impl BackupStore {
     /// `check` restores what was written, so that a backup which cannot be restored is reported now, and returns its
     /// contents. The state stays uncompressed if its compression exceeds the limits for reading.
     ///
-    /// `check` gets one pass over the state, which is too few for a large serde state that borrows
-    /// strings from its input.
+    /// `check` is called again if a serde state asks for a second pass.
     ///
     /// # Errors
     /// If the name is taken, on an error of the disk or of `check`, if `check` runs short of memory, or if the job is
     /// cancelled. Nothing is left behind then.
     pub fn create(
-        &self,
-        id: &BackupId,
-        state: Box<dyn Frozen>,
-        how: Compression,
-        job: &Job,
-        check: impl FnOnce(&mut dyn Read) -> Result<BackupInfo, String>,
-    ) -> Result<Listed, BackupError> {
-        // This `check` can run only once, so a second pass gets the error of the first.
-        let mut check = Some(check);
-        let mut result = Err(String::new());
-        self.create_rereading(id, state, how, job, |written| {
-            if let Some(check) = check.take() {
-                result = check(written);
-            }
-            result.clone().map_err(invalid)
-        })
-    }
-
-    /// As [`create`](Self::create), but calls `check` again if a serde state asks for a second pass.
-    pub(crate) fn create_rereading(
         &self,
         id: &BackupId,
         state: Box<dyn Frozen>,

@@ -18,24 +18,12 @@ use crate::grpc::EdgeAddress;
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::backup::MakeReplica;
-use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions, Role};
+use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, Role};
 use crate::node::RaftNode;
 use crate::node::handle::intake::Intake;
 use crate::node::untyped::replica::any_replica;
 use crate::proto::router_server::{self, Router};
 use crate::router::RouterStateMachine;
-
-/// Serves the client edge of `node` on `listener`, until the returned edge is shut down or dropped.
-///
-/// Runs on the caller's tokio runtime. The endpoint for clients, with its names and port mappings, is set with
-/// [`Cluster::client_endpoint`](crate::Cluster::client_endpoint). [`EdgeBuilder`] has more settings, and serves
-/// other state machines.
-///
-/// # Errors
-/// See [`EdgeError`]; the listener is then closed.
-pub async fn serve(node: RaftNode, options: EdgeOptions, listener: impl Into<EdgeListener>) -> Result<Edge, EdgeError> {
-    EdgeBuilder::new(options).serve(node, listener)
-}
 
 impl BackupServiceImpl {
     /// Creates the service. The directory is created if missing.
@@ -53,7 +41,8 @@ fn empty_router() -> Arc<MakeReplica> {
 }
 
 impl EdgeBuilder {
-    /// Serves a node of the router, as [`serve`] does. Needs a tokio runtime.
+    /// Serves a node of the router on the caller's tokio runtime, until the edge is shut down or dropped. The node
+    /// tells clients the address of [`Cluster::client_endpoint`](crate::Cluster::client_endpoint).
     ///
     /// # Errors
     /// See [`EdgeError`]; the listeners are then closed.
@@ -169,7 +158,7 @@ mod tests {
 
     use super::*;
     use crate::grpc::server::routed::ROUTED;
-    use crate::grpc::{EdgeSecurity, connect};
+    use crate::grpc::{EdgeOptions, EdgeSecurity, connect};
     use crate::testing::TestCluster;
 
     /// Whether any of several calls takes the fast path. On a busy machine a message may come too late for it.

@@ -6,14 +6,14 @@
 //! | `conveyor_etl.registry.ServiceRegistry` | stage services, consumer groups |
 //! | `conveyor_etl.checkpoint.CheckpointService` | offsets, watermarks, checkpoints |
 //! | `conveyor_etl.router.RouterAdmin` | pipelines, the state of the cluster |
-//! | `conveyor_etl.backup.BackupService` | backups; by [`serve`](crate::grpc::serve) only |
-//! | `conveyor.raft.v1.Fleet` | where pipelines run, for operators; by [`serve`](crate::grpc::serve) only |
+//! | `conveyor_etl.backup.BackupService` | backups; by the client edge only |
+//! | `conveyor.raft.v1.Fleet` | where pipelines run, for operators; by the client edge only |
 //!
 //! Each of Conveyor's is served under its earlier name too, which begins with `conveyor.`. Every node answers all calls
 //! and forwards commands to the leader, which also assigns pipelines to sidecars and partitions to members of groups.
 //! These services need the feature `conveyor`.
 //!
-//! [`serve`](crate::grpc::serve) has them beside `conveyor.raft.v1`, and
+//! [`EdgeBuilder::serve`](crate::grpc::EdgeBuilder::serve) has them beside `conveyor.raft.v1`, and
 //! [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) puts your own services on the same port. A tonic
 //! server of your own can have the first four, without roles, health, backups or what the program's commands need:
 //!

@@ -118,8 +118,6 @@ mod window;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::released::core::*;
 pub use change::Change;
 pub use configuration::{Configuration, ConfigurationError, MemberInfo, Promotion};
 pub use interface::{

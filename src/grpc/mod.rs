@@ -51,8 +51,6 @@ pub(crate) mod status;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod tls;
 
-#[cfg(feature = "grpc")]
-pub use crate::released::grpc::*;
 pub use connect::{ConnectError, connect};
 pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, check, connect_with};
 pub use details::{certainty, detail};

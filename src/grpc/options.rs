@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::backup::BackupError;
-
 use super::identity::Role;
 use super::server::listener::EdgeAddress;
 use super::services::backup::BackupOptions;
@@ -23,13 +21,6 @@ pub enum EdgeSecurity {
     },
     /// No TLS, on a unix socket only. Programs of this process's user and of root have the role `role`.
     PlainUnix {
-        /// The role of every caller.
-        role: Role,
-    },
-    /// The same as [`PlainLoopback`](Self::PlainLoopback) with
-    /// [`plaintext_anywhere`](super::EdgeBuilder::plaintext_anywhere), which needs no feature.
-    #[cfg(feature = "insecure-edge")]
-    PlainAnywhere {
         /// The role of every caller.
         role: Role,
     },
@@ -103,9 +94,6 @@ pub enum EdgeError {
     /// The settings of a unix socket for another listener.
     #[error("{0} is not a unix socket, which these settings need: choose other settings or another listener")]
     NoUnix(EdgeAddress),
-    /// The backup directory cannot be used. An edge starts without it and does not return this.
-    #[error("the backup directory cannot be used: {0}")]
-    Backup(#[from] BackupError),
     /// The listener cannot be used.
     #[error("the listener of the client edge: {0}")]
     Listener(io::Error),

@@ -622,8 +622,6 @@ impl EdgeBuilder {
             (EdgeSecurity::PlainUnix { .. }, _) => Err(EdgeError::NoUnix(elsewhere())),
             (_, EdgeAddress::Unix(_)) => Err(EdgeError::UnixElsewhere(elsewhere())),
             (EdgeSecurity::PlainLoopback { role }, EdgeAddress::Tcp(to)) => plain(*role, *to, self.plaintext_anywhere),
-            #[cfg(feature = "insecure-edge")]
-            (EdgeSecurity::PlainAnywhere { role }, EdgeAddress::Tcp(to)) => plain(*role, *to, true),
         }
     }
 }

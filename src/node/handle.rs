@@ -48,10 +48,10 @@ use crate::core::RaftRole;
 use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};
 #[cfg(feature = "grpc")]
 use crate::in_use::InUse;
+use crate::node::DefaultStateMachine;
 #[cfg(feature = "grpc")]
 use crate::proto::StatusResponse;
 use crate::quic::{Credentials, PeerTransportStats, ReloadError, ReloadReport, TransportObserver};
-use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{LogId, LogIndex, NodeId, Term};
 use session_pool::SessionPool;

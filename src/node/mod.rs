@@ -56,11 +56,13 @@ pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
 };
 
-#[doc(hidden)]
-pub use crate::released::node::*;
 #[cfg(feature = "grpc")]
 pub(crate) use handle::{AnyNode, Untyped, within};
 #[cfg(feature = "conveyor")]
 pub(crate) use watch::OwnWatch;
 #[cfg(feature = "grpc")]
 pub(crate) use watch::STALL;
+
+/// The state machine of a [`RaftNode`] and its kin where a type names none, as Conveyor's programs expect. This is the
+/// one name that a module takes from a higher layer.
+pub(crate) type DefaultStateMachine = crate::router::RouterStateMachine;

@@ -55,7 +55,7 @@ mod transport;
 pub use accept::RaftTransportService;
 pub use certs::credentials::{CredentialFiles, Credentials};
 pub use certs::credentials_error::CredentialsError;
-pub use certs::key_file::{KeyAccess, check_key_file};
+pub use certs::key_file::KeyAccess;
 pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
 pub use compression::PeerCompression;

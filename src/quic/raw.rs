@@ -6,7 +6,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use quinn::{AsyncUdpSocket, Connection, Endpoint, Runtime as _, TokioRuntime, TransportConfig};
+use quinn::{AsyncUdpSocket, Connection, Endpoint, TransportConfig};
 use tokio::runtime::Handle;
 
 use super::TransportOptions;
@@ -61,16 +61,6 @@ impl RawEnd {
     fn new(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>, seed: Option<[u8; 32]>) -> io::Result<Self> {
         let endpoint = new_endpoint(&options, Default::default(), socket, seed)?;
         Ok(Self { options, endpoint, adjust: |_| {} })
-    }
-
-    /// Listens on quinn's own socket, with default buffers and without splitting batches. Must be called within a
-    /// tokio runtime.
-    ///
-    /// # Errors
-    /// If it cannot listen on the address.
-    pub fn bind_plain(options: TransportOptions) -> io::Result<Self> {
-        let socket = UdpSocket::bind(options.listen)?;
-        Self::over(options, TokioRuntime.wrap_udp_socket(socket)?)
     }
 
     /// Changes the settings of later connections.

@@ -87,22 +87,10 @@ impl RaftTransport {
     /// # Errors
     /// If the address is taken or cannot be used, or a thread cannot be started.
     pub fn bind(options: TransportOptions, sink: EventSink) -> Result<Self, TransportError> {
-        Self::bind_with(options, CongestionControl::default(), sink)
+        Self::bind_on_threads(options, CongestionControl::default(), default_threads(), sink)
     }
 
-    /// As [`bind`](Self::bind), with the given congestion control.
-    ///
-    /// # Errors
-    /// As [`bind`](Self::bind).
-    pub fn bind_with(
-        options: TransportOptions,
-        congestion: CongestionControl,
-        sink: EventSink,
-    ) -> Result<Self, TransportError> {
-        Self::bind_on_threads(options, congestion, default_threads(), sink)
-    }
-
-    /// As [`bind_with`](Self::bind_with), on this many threads. A node takes their number from
+    /// As [`bind`](Self::bind), with this congestion control and this many threads. A node takes their number from
     /// [`NodeBuilder::network_threads`](crate::NodeBuilder::network_threads).
     #[doc(hidden)]
     pub fn bind_on_threads(

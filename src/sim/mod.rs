@@ -56,8 +56,6 @@ mod world;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use crate::released::sim::Fault;
 pub use crate::types::random::Random;
 pub use checker::{Action, Answer, Observation};
 pub use disk_ledger::{DiskLedger, DiskLedgerWorkload};

@@ -34,8 +34,6 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use crate::released::state_machine::*;
 use crate::types::{LogIndex, Micros, Term};
 
 /// The entry that is being applied: the only source of time and randomness for `apply`.

@@ -141,11 +141,6 @@ impl SegmentIndex {
         self.marks.truncate(kept as usize);
     }
 
-    /// Bytes of memory in use.
-    pub(crate) fn memory(&self) -> usize {
-        self.batches.capacity() * size_of::<BatchSpan>() + self.marks.capacity() * size_of::<u32>()
-    }
-
     /// Bytes of all frames. `end_of` finds where a truncated batch ends, given its last index.
     pub(crate) fn frame_bytes(&self, end_of: impl Fn(LogIndex) -> Option<u32>) -> u64 {
         let bytes = |batch: &BatchSpan| match batch.end {
@@ -225,7 +220,6 @@ mod tests {
         let at = batch.start + (64 - 15) * 40;
         assert_eq!(below(at + 39), (64, at));
         assert_eq!(below(at - 1), (32, batch.start + 17 * 40));
-        assert!(index.memory() > 0);
         assert_eq!(index.frame_bytes(|_| None), 106 * 40);
     }
 }

@@ -462,11 +462,6 @@ impl<M: Medium> LogStorage<M> {
         self.commit = self.commit.max(commit);
     }
 
-    /// Bytes of memory that the index takes.
-    pub fn index_memory(&self) -> usize {
-        self.segments.iter().map(|segment| segment.index.memory()).sum()
-    }
-
     /// How many segments there are.
     pub fn segments(&self) -> usize {
         self.segments.len()

@@ -51,8 +51,7 @@ fn name_segment<F: Files>(files: &F, free: &str, seq: u64) -> io::Result<String>
     Ok(name)
 }
 
-/// Makes pages writable in advance. Fails only if a store into them would kill the process: released
-/// implementations of [`Files`] may return any error.
+/// Makes pages writable in advance. Fails only if a store into them would kill the process.
 pub(super) fn make_writable<F: Files>(files: &F, map: &Mapping, range: Range<usize>) -> io::Result<()> {
     match files.warm(map, range) {
         Err(error) if is_fatal(&error) => Err(error),
@@ -229,7 +228,6 @@ mod tests {
     use super::*;
     use crate::wal::{DirReader, MemoryDisk};
 
-    /// A released implementation of `Files::warm` may return any error, and only a fatal one counts.
     #[test]
     fn pages_that_cannot_be_prepared_are_used_all_the_same() {
         let dir = tempfile::tempdir().expect("directory");

@@ -1,6 +1,6 @@
 //! A cluster of three over real QUIC, and client edges of its nodes behind TLS.
 
-use conveyor_raft::grpc::{Edge, EdgeIdentity, EdgeOptions, EdgeSecurity, connect, serve};
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeIdentity, EdgeOptions, EdgeSecurity, connect};
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::quic::certs::{GeneratedCerts, PemPair};
 use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RouterStateMachine};
@@ -86,7 +86,7 @@ pub(crate) async fn edge_of(certs: &GeneratedCerts, node: &RaftNode, role: Clien
     let server = identity(certs, &certs.nodes[node.id() as usize - 1].edge);
     let options = EdgeOptions::new(EdgeSecurity::Tls(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    let edge = serve(node.clone(), options, listener).await.expect("edge");
+    let edge = EdgeBuilder::new(options).serve(node.clone(), listener).expect("edge");
     let caller = certs.ca.issue_client(role, "caller");
     let caller = identity(certs, &caller.expect("client"));
     let endpoint = format!("https://{}", edge.address());

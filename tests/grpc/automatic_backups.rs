@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::backup::Automatic;
-use conveyor_raft::grpc::{BackupOptions, Edge, EdgeOptions, EdgeSecurity, Role, serve};
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
 use conveyor_raft::quic::ClientRole;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use tokio::net::TcpListener;
@@ -32,7 +32,7 @@ async fn hourly(one: &One, change: impl FnOnce(&mut BackupOptions)) -> Edge {
     let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Reader });
     options.backup = Some(backup);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    serve(one.node.clone(), options, listener).await.expect("edge")
+    EdgeBuilder::new(options).serve(one.node.clone(), listener).expect("edge")
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use conveyor_raft::grpc::{Edge, EdgeOptions, EdgeSecurity, connect, detail, serve};
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
@@ -206,7 +206,7 @@ async fn operator_of(node: &RaftNode, certs: &GeneratedCerts) -> (Edge, ClusterC
     let server = identity(certs, &certs.nodes[0].edge);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let options = EdgeOptions::new(EdgeSecurity::Tls(server));
-    let edge = serve(node.clone(), options, listener).await.expect("edge");
+    let edge = EdgeBuilder::new(options).serve(node.clone(), listener).expect("edge");
     let channel = channel_to(&edge, certs).await;
     (edge, ClusterClient::new(channel))
 }

@@ -1,6 +1,6 @@
 //! What ends with an edge.
 
-use conveyor_raft::grpc::{BackupOptions, EdgeOptions, EdgeSecurity, connect, serve};
+use conveyor_raft::grpc::{BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, connect};
 use conveyor_raft::proto::WatchRequest;
 use conveyor_raft::proto::router_client::RouterClient;
 use tokio::net::TcpListener;
@@ -26,7 +26,7 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
     let before = tasks();
     for is_dropped in [false, true] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-        let edge = serve(node.clone(), options.clone(), listener).await.expect("edge");
+        let edge = EdgeBuilder::new(options.clone()).serve(node.clone(), listener).expect("edge");
         let caller = identity(&certs, &certs.operator);
         let channel = connect(&format!("https://{}", edge.address()), Some(&caller)).await;
         let channel = channel.expect("channel");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::grpc::{ConnectError, Edge, EdgeLimits, EdgeOptions, EdgeSecurity, Role, connect, serve};
+use conveyor_raft::grpc::{ConnectError, Edge, EdgeBuilder, EdgeLimits, EdgeOptions, EdgeSecurity, Role, connect};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{CreateSnapshotRequest, ProposeRequest, ProposeResponse, SummaryRequest, WatchRequest};
@@ -91,7 +91,7 @@ async fn plain(one: &One, max_streams: u32) -> Edge {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
     options.limits.max_streams = max_streams;
-    let edge = serve(one.node.clone(), options, listener).await;
+    let edge = EdgeBuilder::new(options).serve(one.node.clone(), listener);
     edge.expect("edge")
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions, WatchFailure};
 use conveyor_raft::grpc::{
-    ConnectError, EdgeFiles, EdgeIdentity, EdgeOptions, EdgeSecurity, EdgeTlsError, certainty, connect, serve,
+    ConnectError, EdgeBuilder, EdgeFiles, EdgeIdentity, EdgeOptions, EdgeSecurity, EdgeTlsError, certainty, connect,
 };
 use conveyor_raft::node::{ReadConsistency, WatchOptions};
 use conveyor_raft::proto::router_client::RouterClient;
@@ -367,7 +367,7 @@ async fn a_client_accepts_only_an_edge_of_its_own_cluster() {
         let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &leaf.signed_by(&ca))));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
         let port = listener.local_addr().expect("bound").port();
-        let edge = serve(one.node.clone(), options, listener).await.expect("edge");
+        let edge = EdgeBuilder::new(options).serve(one.node.clone(), listener).expect("edge");
         match connect(&format!("https://localhost:{port}"), Some(&caller)).await {
             Ok(_) => assert!(is_accepted, "{rest} of {cluster}"),
             Err(ConnectError::Certificate { why, .. }) => assert!(!is_accepted, "{why}"),

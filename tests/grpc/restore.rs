@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::backup::{Waiting, restored_directory, take_up};
-use conveyor_raft::grpc::{BackupOptions, Edge, EdgeOptions, EdgeSecurity, connect, detail, serve};
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, connect, detail};
 use conveyor_raft::proto::Invalid;
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::quic::certs::GeneratedCerts;
@@ -36,7 +36,7 @@ async fn waiting(certs: &GeneratedCerts, dir: &Path, bytes_per_second: u64) -> (
     backup.waiting = Some(Waiting { data_dir, peer_address: "127.0.0.1:1".to_owned(), client_endpoint: String::new() });
     options.backup = Some(backup);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    let edge = serve(node.clone(), options, listener).await.expect("edge");
+    let edge = EdgeBuilder::new(options).serve(node.clone(), listener).expect("edge");
     let operator = identity(certs, &certs.operator);
     let endpoint = format!("https://{}", edge.address());
     let channel = connect(&endpoint, Some(&operator)).await.expect("channel");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::{
-    ConnectError, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail, serve,
+    ConnectError, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
 };
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::cluster_client::ClusterClient;
@@ -199,16 +199,16 @@ async fn plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
     let one = One::start().await;
     let everywhere = TcpListener::bind("0.0.0.0:0").await.expect("listener");
     let plain = |role| EdgeOptions::new(EdgeSecurity::PlainLoopback { role });
-    let refused = serve(one.node.clone(), plain(Role::Reader), everywhere).await;
+    let refused = EdgeBuilder::new(plain(Role::Reader)).serve(one.node.clone(), everywhere);
     assert!(matches!(refused, Err(EdgeError::PlainElsewhere(_))));
 
     let loopback = || TcpListener::bind("127.0.0.1:0");
     let listener = loopback().await.expect("listener");
-    let refused = serve(one.node.clone(), plain(Role::Operator), listener).await;
+    let refused = EdgeBuilder::new(plain(Role::Operator)).serve(one.node.clone(), listener);
     assert!(matches!(refused, Err(EdgeError::PlainRole(_))));
 
     let listener = loopback().await.expect("listener");
-    let edge = serve(one.node.clone(), plain(Role::Writer), listener).await.expect("edge");
+    let edge = EdgeBuilder::new(plain(Role::Writer)).serve(one.node.clone(), listener).expect("edge");
     let mut router = without_certificate(&format!("http://{}", edge.address())).await;
     assert_eq!(code(propose(&mut router, RouterCommand::Noop).await), Code::Ok);
     assert_eq!(code(propose(&mut router, rewind()).await), Code::PermissionDenied);
@@ -223,16 +223,16 @@ async fn a_unix_socket_grants_its_user_the_configured_role() {
     let path = dir.path().join("edge.sock");
     let socket = || UnixSocket::bind(&path).expect("bound");
     let loopback = EdgeSecurity::PlainLoopback { role: Role::Writer };
-    let refused = serve(one.node.clone(), EdgeOptions::new(loopback), socket()).await;
+    let refused = EdgeBuilder::new(EdgeOptions::new(loopback)).serve(one.node.clone(), socket());
     assert!(matches!(refused, Err(EdgeError::UnixElsewhere(_))));
 
     let unix = |role| EdgeOptions::new(EdgeSecurity::PlainUnix { role });
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    let refused = serve(one.node.clone(), unix(Role::Reader), listener).await;
+    let refused = EdgeBuilder::new(unix(Role::Reader)).serve(one.node.clone(), listener);
     assert!(matches!(refused, Err(EdgeError::NoUnix(_))));
 
     for (role, noop) in [(Role::Reader, Code::PermissionDenied), (Role::Operator, Code::Ok)] {
-        let edge = serve(one.node.clone(), unix(role), socket()).await.expect("edge");
+        let edge = EdgeBuilder::new(unix(role)).serve(one.node.clone(), socket()).expect("edge");
         assert_eq!(edge.local_addr(), None);
         let mut router = without_certificate(&edge.address().to_string()).await;
         assert_eq!(code(propose(&mut router, RouterCommand::Noop).await), noop);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::client::{Client, ClientOptions};
-use conveyor_raft::grpc::{EdgeOptions, EdgeSecurity, Role, serve};
+use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
     CloseSessionRequest, InSession as InSessionMessage, OpenSessionRequest, ProposeBatchRequest, ProposeItem,
@@ -285,8 +285,8 @@ async fn batches_and_the_client_work_through_a_follower() {
     edge.shutdown().await;
     let plain = EdgeSecurity::PlainLoopback { role: Role::Writer };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    let edge = serve(follower.clone(), EdgeOptions::new(plain), listener);
-    let edge = edge.await.expect("edge");
+    let edge = EdgeBuilder::new(EdgeOptions::new(plain)).serve(follower.clone(), listener);
+    let edge = edge.expect("edge");
     let endpoint = format!("http://{}", edge.address());
     let mut options = ClientOptions::new([&endpoint], None);
     options.forward = true;

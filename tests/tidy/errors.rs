@@ -4,25 +4,20 @@ use super::source::{Source, words};
 
 const ENGINE: &[&str] = &["core", "wal", "quic", "wire", "network", "node", "snapshot", "state_machine", "backup"];
 
-/// Every `Result<_, String>` in the engine, except in released signatures. Tests, fuzz models and
-/// invariants are left out, since their verdicts are only printed.
+/// Every `Result<_, String>` in the engine. Tests, fuzz models and invariants are left out, since their verdicts are
+/// only printed.
 pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources.iter().filter(|source| is_checked(&source.path)) {
         let code = &source.live;
         for offset in words(code, "Result") {
-            let start = code[..offset].rfind(['{', '}', ';']).unwrap_or(0);
-            let is_released = RELEASED.iter().any(|released| code[start..offset].contains(released));
-            if error_type(&code[offset + "Result".len()..]) == Some("String") && !is_released {
+            if error_type(&code[offset + "Result".len()..]) == Some("String") {
                 found.push(format!("{}: a String as an error", source.at(offset)));
             }
         }
     }
     found
 }
-
-/// The beginnings of released signatures that have a `String` as an error.
-const RELEASED: &[&str] = &["pub fn create(", "pub fn next_frame("];
 
 fn is_checked(path: &str) -> bool {
     let parts: Vec<&str> = path.trim_end_matches(".rs").split('/').collect();
@@ -64,7 +59,6 @@ mod tests {
             ("src/node/a.rs", "fn f() -> Result<Result<(), String>, String> {}", 2),
             ("src/node/a.rs", "fn f() -> io::Result<(u8, String)> {}", 0),
             ("src/node/a.rs", "fn f() -> Result<String, Error> {}", 0),
-            ("src/wire/raw.rs", "pub fn next_frame(&self) -> Result<(), String> {}", 0),
             ("src/wal/fuzz/model.rs", plain, 0),
             ("src/sim/run.rs", plain, 0),
         ] {

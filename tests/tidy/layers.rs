@@ -23,12 +23,14 @@ const LAYERS: &[&[&str]] = &[
     &["client", "conveyor"],
     &["server"],
     &["commands"],
-    &["released"],
 ];
 
 /// Leaves inside an upper module that any part but the core may use: every limit is in one place,
 /// and so is the error for a wrong setting.
 const LEAVES: &[&str] = &["config::limits", "config::ConfigError"];
+
+/// The one arrow that points up: the default state machine of `RaftNode` and its kin.
+const DEFAULT_MACHINE: (&str, &str) = ("src/node/mod.rs", "router::RouterStateMachine");
 
 /// What the core must not know of: it has no clock, no randomness, no file and no socket.
 const NOT_IN_CORE: &[&str] =
@@ -67,7 +69,9 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
             continue;
         };
         for (offset, used) in uses(&source.live, &path) {
-            if let Some(why) = refusal(module, own, &used) {
+            if (source.path.as_str(), used.as_str()) != DEFAULT_MACHINE
+                && let Some(why) = refusal(module, own, &used)
+            {
                 found.push(format!("{}: {why}", source.at(offset)));
             }
         }
@@ -79,8 +83,7 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
 fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
     let top = used.split("::").next().unwrap_or(used);
     let is_leaf = || LEAVES.iter().any(|leaf| used.starts_with(leaf));
-    // Old names for what stands above are nothing that a module uses.
-    if top == module || top == "released" || (module != "core" && is_leaf()) {
+    if top == module || (module != "core" && is_leaf()) {
         return None;
     }
     if module == "core" && top != "types" {
@@ -155,6 +158,7 @@ mod tests {
             ("src/state_machine/mod.rs", "use std::collections::HashMap;"),
             ("src/conveyor/router/state/mod.rs", "use hashbrown::HashTable;"),
             ("src/node/mod.rs", "use crate::RaftConfig;"),
+            ("src/node/handle.rs", "use crate::router::RouterStateMachine;"),
             ("src/grpc/serve.rs", "use crate::router::RouterState;"),
             ("src/server/start.rs", "use super::program::output;"),
             ("src/novel.rs", ""),
@@ -174,7 +178,7 @@ mod tests {
             ("src/wal/a/b.rs", "use super::super::map::Region;"),
             ("src/node/mod.rs", "use crate::{wal::{self, Log}, quic};"),
             ("src/core/mod.rs", "use crate::types::*;\nuse crate::core::Message;"),
-            ("src/core/mod.rs", "pub use crate::released::core::*;"),
+            ("src/node/mod.rs", "type Default = crate::router::RouterStateMachine;"),
             ("src/bin/conveyor-raft/main.rs", "use crate::args::Args;"),
         ] {
             assert_eq!(of(path, text), [""; 0], "{path}: {text}");

@@ -96,7 +96,9 @@ fn a_failed_write_leaves_nothing_and_names_a_full_disk() {
         store.create(&id("a"), Box::new(broken), Compression::None, &job(), |_| Ok(info(1))),
         Err(BackupError::Io { .. })
     ));
-    let wrong = store.create(&id("a"), Box::new(Bytes(vec![1])), Compression::None, &job(), |_| Err("digest".into()));
+    let wrong = store.create(&id("a"), Box::new(Bytes(vec![1])), Compression::None, &job(), |_| {
+        Err(crate::backup::verify::invalid("digest"))
+    });
     assert!(matches!(wrong, Err(BackupError::Damaged { .. })));
     assert!(files(&store).is_empty());
 }

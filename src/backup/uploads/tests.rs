@@ -20,7 +20,7 @@ fn backup(seed: u32) -> (Vec<u8>, u128) {
     let context = ApplyContext { index: 1, term: 1, time_us: 1 };
     machine.apply(&context, command);
     let info = info(9, machine.digest());
-    store.create(&id("a"), machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made");
+    store.create(&id("a"), machine.freeze(), Compression::None, &job(), |_| Ok(info.clone())).expect("made");
     (fs::read(dir.path().join("backups").join(format!("a{SUFFIX}"))).expect("file"), machine.digest())
 }
 

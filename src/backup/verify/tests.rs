@@ -82,7 +82,7 @@ impl Frozen for Raw {
 
 fn create(store: &BackupStore, state: &[u8], how: Compression) -> Result<Listed, BackupError> {
     let info = info(9, crc32fast::hash(state).into());
-    store.create(&id("made"), Box::new(Raw(state.to_vec())), how, &job(), |_| Ok(info))
+    store.create(&id("made"), Box::new(Raw(state.to_vec())), how, &job(), |_| Ok(info.clone()))
 }
 
 fn upload(store: &BackupStore, file: &[u8], machine: Checksum) -> Result<Listed, BackupError> {

@@ -27,7 +27,7 @@ fn machine(bytes: u32, random: bool) -> RouterStateMachine {
 
 fn made(store: &BackupStore, name: &str, state: &RouterStateMachine, how: Compression) -> Listed {
     let info = info(9, state.digest());
-    store.create(&id(name), state.freeze(), how, &job(), |_| Ok(info)).expect("made")
+    store.create(&id(name), state.freeze(), how, &job(), |_| Ok(info.clone())).expect("made")
 }
 
 fn bytes(store: &BackupStore, name: &str) -> Vec<u8> {
@@ -141,7 +141,7 @@ fn a_cancelled_job_leaves_nothing() {
     let job = job();
     drop(job.cancel_on_drop());
     let how = Compression::Zstd;
-    let ended = store.create(&id("a"), state.freeze(), how, &job, |_| Err("never asked".into()));
+    let ended = store.create(&id("a"), state.freeze(), how, &job, |_| Err(std::io::Error::other("never asked")));
     assert!(matches!(ended, Err(BackupError::Cancelled(_))), "{ended:?}");
     assert_eq!(files(&store).len(), 0);
 }
@@ -152,7 +152,7 @@ fn a_newer_cluster_s_state_is_refused() {
     let state = machine(10, true);
     let info = BackupInfo { feature_level: 999, ..info(9, state.digest()) };
     let how = Compression::None;
-    store.create(&id("a"), state.freeze(), how, &job(), |_| Ok(info)).expect("made");
+    store.create(&id("a"), state.freeze(), how, &job(), |_| Ok(info.clone())).expect("made");
     let refused = store.verify(&id("a"), &job(), RouterStateMachine::new());
     let why = refused.expect_err("refused").to_string();
     assert!(why.contains("feature level 999"), "{why}");
@@ -187,7 +187,7 @@ fn a_state_that_borrows_strings_is_checked_and_verified() {
         let restored = scratch.restore(written).map_err(io::Error::other);
         restored.map(|()| info(9, scratch.digest()))
     };
-    store.create_rereading(&id("a"), state.freeze(), Compression::None, &job(), check).expect("made");
+    store.create(&id("a"), state.freeze(), Compression::None, &job(), check).expect("made");
     let verified = store.verify(&id("a"), &job(), empty());
     assert_eq!(verified.expect("verified").machine.view().name, "ann");
     let verified = crate::backup::verify_file(&store.path(&id("a"), SUFFIX), empty(), LIMITS);
@@ -286,7 +286,7 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
                 let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), machine);
                 taken.map(|(listed, _)| listed)
             } else {
-                let check = |_: &mut dyn Read| Err("never asked".into());
+                let check = |_: &mut dyn Read| Err(std::io::Error::other("never asked"));
                 store.create(&id("a"), Box::new(fails), Compression::None, &job(), check)
             };
 

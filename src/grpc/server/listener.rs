@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// The listener of [`serve`](crate::grpc::serve).
+/// The listener of a client edge.
 #[derive(Debug)]
 pub enum EdgeListener {
     /// TCP, with TLS or on a loopback address.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::{AnyNode, DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
+use crate::node::DefaultStateMachine;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
 use crate::node::proposal::pending::{PendingProposal, Reply};
@@ -16,7 +17,6 @@ use crate::node::proposal::pipeline_reply::{OutcomeSink, PipelineReply};
 use crate::node::proposal::proposer::Proposer;
 #[cfg(feature = "grpc")]
 use crate::node::untyped::response::AnyResponse;
-use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
 #[cfg(feature = "grpc")]

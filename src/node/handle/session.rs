@@ -8,12 +8,12 @@ use tokio::sync::oneshot;
 
 use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::error::{Certainty, ProposeError, SessionRefusal};
+use crate::node::DefaultStateMachine;
 use crate::node::context::NodeContext;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::released::DefaultStateMachine;
 use crate::state_machine::{ResponseKind, StateMachine};
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 

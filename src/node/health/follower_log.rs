@@ -4,9 +4,6 @@ use super::subject::{Look, Subject, log_record};
 use crate::network::{LinkQualities, LinkQuality};
 use crate::types::{Micros, NodeId};
 
-/// Operators may have filters for the target with which these lines were released.
-const TARGET: &str = "conveyor_raft::node::health::progress";
-
 #[derive(Clone, Debug)]
 enum Line {
     Stalls(String),
@@ -43,11 +40,11 @@ impl FollowerLog {
         let lost_percent = link.map(|link| link.lost_percent);
         match &record.line {
             Line::Stalls(text) => {
-                log_record!(warn, TARGET, record, [node, follower, peer, rtt_ms, lost_percent], "{text}");
+                log_record!(warn, module_path!(), record, [node, follower, peer, rtt_ms, lost_percent], "{text}");
             }
             Line::Advances => log_record!(
                 info,
-                TARGET,
+                module_path!(),
                 record,
                 [node, follower, peer, rtt_ms, lost_percent],
                 "a follower makes progress again"

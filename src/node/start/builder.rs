@@ -18,6 +18,7 @@ use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_
 use crate::core::{BootstrapMembers, Configuration, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
+use crate::node::DefaultStateMachine;
 use crate::node::addresses::{Addresses, advertise_listed};
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
@@ -30,7 +31,6 @@ use crate::node::inbox::{Inbox, Request};
 use crate::node::panics::panic_text;
 use crate::node::untyped::replica::{AnyReplica, any_replica};
 use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
-use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
 use crate::types::{Incarnation, LogIndex, MAX_TERM, ReplicaId, Term};

@@ -13,13 +13,13 @@ use super::feed::{Cursor, Next};
 use super::segment::Segment;
 use super::topics::Filter;
 use crate::config::limits;
+use crate::node::DefaultStateMachine;
 use crate::node::apply::applied::Applied;
 use crate::node::apply::replica_error::ViewError;
 use crate::node::apply::store_views::Opened;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
 use crate::node::panics::guarded;
-use crate::released::DefaultStateMachine;
 use crate::state_machine::{Cause, Change, Changes, StateMachine, StoreError};
 use crate::types::{LogIndex, Micros};
 

@@ -39,15 +39,6 @@ impl KeyAccess {
     }
 }
 
-/// Checks the file of a private key, of a peer or a client.
-///
-/// # Errors
-/// If the file cannot be examined, if group or others have access, or if another user than this
-/// process's or root owns it. Root may use any owner's.
-pub fn check_key_file(path: &Path) -> Result<(), CredentialsError> {
-    KeyAccess::Owner.check(path)
-}
-
 /// Root checks the files of services that run as other users.
 const fn may_use(owner: u32, user: u32) -> bool {
     owner == user || owner == 0 || user == 0

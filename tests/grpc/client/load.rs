@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
-use conveyor_raft::grpc::{Edge, EdgeOptions, EdgeSecurity, serve};
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity};
 use conveyor_raft::node::ReadConsistency;
 use conveyor_raft::proto::Certainty;
 use conveyor_raft::quic::ClientRole;
@@ -123,7 +123,7 @@ async fn served(certs: &GeneratedCerts, sidecars: u64) -> Served {
     let server = identity(certs, &certs.nodes[0].edge);
     let options = EdgeOptions::new(EdgeSecurity::Tls(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    let edge = serve(node.clone(), options, listener).await.expect("edge");
+    let edge = EdgeBuilder::new(options).serve(node.clone(), listener).expect("edge");
     Served { node, edge, _dir: dir }
 }
 

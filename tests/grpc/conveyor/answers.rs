@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use conveyor_raft::grpc::conveyor::Services;
+use conveyor_raft::conveyor::Services;
 use conveyor_raft::quic::ClientRole;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, Value};

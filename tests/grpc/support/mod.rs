@@ -13,7 +13,7 @@ pub(crate) mod tls_client;
 
 use std::time::{Duration, Instant};
 
-use conveyor_raft::grpc::{BackupOptions, Edge, EdgeIdentity, EdgeOptions, EdgeSecurity, connect, serve};
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeBuilder, EdgeIdentity, EdgeOptions, EdgeSecurity, connect};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{ProposeRequest, ProposeResponse};
 use conveyor_raft::quic::ClientRole;
@@ -86,7 +86,7 @@ impl One {
         options.backup = Some(BackupOptions::new(dir.path().join("backups")));
         change(&mut options);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-        let edge = serve(node.clone(), options, listener).await.expect("edge");
+        let edge = EdgeBuilder::new(options).serve(node.clone(), listener).expect("edge");
         let mut rest = Rest::of(&node);
         // A client that does not close it keeps its connection.
         rest.but(&[CONNECTIONS]);

@@ -10,7 +10,7 @@ use super::folder::Folder;
 use crate::commands::output::note;
 use crate::commands::ports::Ports;
 use crate::config::{Budgets, Cluster, RaftConfig};
-use crate::grpc::{Edge, EdgeOptions, EdgeSecurity, Role, serve};
+use crate::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
 use crate::node::{Applied, RaftNode};
 use crate::router::{RouterState, RouterStateMachine};
 use crate::server::failure::{Context, Failure};
@@ -182,6 +182,6 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) ->
         .await?;
 
     let security = EdgeSecurity::PlainLoopback { role: Role::Writer };
-    let edge = serve(node.clone(), EdgeOptions::new(security), listener).await?;
+    let edge = EdgeBuilder::new(EdgeOptions::new(security)).serve(node.clone(), listener)?;
     Ok((node, edge))
 }

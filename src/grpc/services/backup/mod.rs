@@ -31,6 +31,7 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
+use crate::node::DefaultStateMachine;
 use crate::node::apply::full_disk::names_full_disk;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
@@ -40,7 +41,6 @@ use crate::proto::{
     GetUploadRequest, GetUploadResponse, ListSnapshotsRequest, ListSnapshotsResponse, RestoreSnapshotRequest,
     RestoreSnapshotResponse, SnapshotChunk, SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
-use crate::released::DefaultStateMachine;
 use crate::types::{LogIndex, ReplicaId};
 
 use crate::grpc::deadline::{self, Deadline};
@@ -73,7 +73,7 @@ pub struct BackupOptions {
     pub limits: BackupLimits,
     /// A client that neither reads nor sends anything for this time is considered gone. Default one minute.
     pub patience: Duration,
-    /// Automatic backups; off by default. They need [`serve`](crate::grpc::serve).
+    /// Automatic backups; off by default. They need an [`Edge`](crate::grpc::Edge).
     pub automatic: Option<Automatic>,
     /// What a restore needs to know about this node. Without it backups can only be restored offline.
     pub waiting: Option<Waiting>,
@@ -300,7 +300,7 @@ impl<S: 'static> BackupServiceImpl<S> {
 
             let store = &disk.store;
             let state = attempt.observe(cut.frozen);
-            let made = store.create_rereading(&id, state, compression, &job, check).map_err(|error| {
+            let made = store.create(&id, state, compression, &job, check).map_err(|error| {
                 if let Some(why) = attempt.state_error() {
                     return errors::state_failed(Code::Internal, why);
                 }
