@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::connections::leader::{Connection, Leader};
 use super::error::ClientError;
@@ -47,6 +47,12 @@ impl Leader {
         false
     }
 
+    /// Has a call that is safe to repeat go on at another endpoint, since this one [has no route](is_missing_route).
+    pub(super) async fn go_around<T>(&self, connection: &Arc<Connection>, status: &Status) -> Attempted<T> {
+        self.leave(connection, "", status.message()).await;
+        Ok(Attempt::Unknown(status.message().to_owned()))
+    }
+
     /// Evaluates the error of a call that proposes something.
     pub(super) async fn after_failure<T>(&self, connection: &Arc<Connection>, status: Status) -> Attempted<T> {
         if self.follow_redirect(connection, &status).await {
@@ -77,6 +83,11 @@ impl Leader {
             _ => Ok(Attempt::Unknown(why.to_owned())),
         }
     }
+}
+
+/// Whether this is a proxy's page 404. It may come while the node is away, even for a call that was passed on.
+pub(super) fn is_missing_route(status: &Status) -> bool {
+    status.code() == Code::Unimplemented && certainty(status) == Certainty::Unknown
 }
 
 /// What a node has replied to one command of a batch.

@@ -30,7 +30,7 @@ struct Seen {
 }
 
 impl Foundings {
-    /// Notes the index in an answer. A node of an older release names no founding.
+    /// Notes the index in an answer.
     pub(super) fn note(&self, founding: Option<Incarnation>, index: LogIndex) {
         let mut known = lock(&self.0);
         let Some(founding) = founding.filter(|founding| !founding.is_none()) else {

@@ -41,8 +41,7 @@ impl Client {
     }
 
     /// As [`propose_to`](Self::propose_to), and also returns the command's index in the log. A [`query`](Self::query)
-    /// with [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node. A node of an earlier release
-    /// answers with index 0, which promises nothing.
+    /// with [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node.
     ///
     /// [`TypedClient::propose_indexed`](super::TypedClient::propose_indexed) does the same, with the types named once.
     ///

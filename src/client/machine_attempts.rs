@@ -1,8 +1,5 @@
 //! Sends a command of any state machine until its outcome is known, or another attempt would be unsafe.
 //!
-//! Sessions and versions travel in the service `MachineCommands`, which nodes before 0.1.4 refuse as a whole. A command
-//! of a session never takes another way. For any other command, the client checks the version in place of such a node.
-//!
 //! A command without a session is a unary call, since it could not be repeated after a stream has broken. It takes that
 //! risk only if half of its deadline has passed and its slot would come too late, as in a burst behind a proxy.
 
@@ -15,29 +12,24 @@ use tokio::time::{Instant, timeout_at};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Code, ConnectError, Request, Response, Status};
+use tonic::{Code, ConnectError, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::Client;
-use super::connections::leader::{Connection, OlderNodes};
+use super::connections::leader::Connection;
 use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
+use super::failures::is_missing_route;
 use super::hedge::OpenAttempts;
-use super::retry::{
-    Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left, why_unanswered,
-};
+use super::retry::{Attempt, Attempted, answer_by, error_after_attempts, retry, time_left, why_unanswered};
 use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::concurrency::lock;
-use crate::grpc::details::is_final;
-use crate::grpc::{FROM_JSON, PROGRAM_VERSION, certainty, founding};
-use crate::proto::cluster_client::ClusterClient;
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::machine_client::MachineClient;
-use crate::proto::{
-    Certainty, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt, StatusRequest,
-};
+use crate::proto::{MachineProposeResponse, MachineSubmitRequest, ReadAt};
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
@@ -73,11 +65,6 @@ impl EncodedCommand {
     /// Whether it may have fields of a later version than it needs. They have their defaults, so a node may drop them.
     pub(crate) fn may_have_newer_fields(&self) -> bool {
         self.encoding.program_version > self.version
-    }
-
-    /// Whether the node need not check the version.
-    fn is_safe_at(&self, connection: &Connection) -> bool {
-        u32::from(self.version) <= connection.reported_version.load(Ordering::Relaxed).max(1)
     }
 }
 
@@ -116,8 +103,8 @@ pub(crate) struct Encoding {
     /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes. A node of an
     /// older program then ignores the fields that it does not know.
     pub(super) program_version: u16,
-    /// It was converted from JSON, and the node holds it to the rules of JSON. Nodes before 0.1.8 ignore that. A shared
-    /// stream has no room for this mark.
+    /// It was converted from JSON, and the node holds it to the rules of JSON. A shared stream has no room for this
+    /// mark.
     pub(super) is_from_json: bool,
 }
 
@@ -166,7 +153,6 @@ impl Command for EncodedCommand {
             until,
             may_stream: AtomicBool::new(!self.encoding.is_from_json),
             open: OpenAttempts::default(),
-            older: OlderNodes::default(),
         };
         let result = retry(until, position.is_some(), unknown, || attempts.attempt()).await;
         result.map_err(|error| error_after_attempts(unknown.as_deref(), error))
@@ -182,7 +168,6 @@ struct CommandAttempts<'a> {
     /// In a session, only the first attempt may share a stream. A balancer gives each later one to another node.
     may_stream: AtomicBool,
     open: OpenAttempts,
-    older: OlderNodes,
 }
 
 impl CommandAttempts<'_> {
@@ -273,7 +258,7 @@ impl CommandAttempts<'_> {
         let fields = CommandFields {
             session: self.position.map(Position::fields),
             timeout_ms: timeout_ms(now, self.until),
-            forward: self.client.inner.forward || connection.is_detour,
+            forward: self.client.inner.forward,
         };
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
@@ -317,41 +302,26 @@ impl CommandAttempts<'_> {
     async fn unary_attempt(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
         let session = self.position.map(Position::fields);
         let founding = self.position.and_then(|position| position.session.founding);
-        let plain = session.is_none() && self.command.is_safe_at(&connection);
         let client = self.client.clone();
         let to = Arc::clone(&connection);
-        let older = Arc::clone(&self.older);
-        let version = self.command.version;
         let encoding = self.command.encoding;
         let until = self.until;
 
         let message = MachineSubmitRequest {
             command: self.command.bytes.clone(),
-            forward: client.inner.forward || connection.is_detour,
+            forward: client.inner.forward,
             session,
-            version: version.into(),
+            version: self.command.version.into(),
         };
 
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
             let request = encoding.mark(request_with_founding(message, founding, until));
 
-            match answer_by(until, send(to.channel(), request, plain)).await {
+            match answer_by(until, submit(to.channel(), request)).await {
                 Ok(reply) => Ok(client.applied(reply)),
-                Err(status) if plain || status.code() != Code::Unimplemented => leader.after_failure(&to, status).await,
-                // A proxy's page may stand for a node that has taken the command. Only a session can try
-                // another endpoint.
-                Err(status) if certainty(&status) != Certainty::NotApplied => {
-                    if session.is_some() && leader.go_around::<()>(&to, &older, &status).await.is_ok() {
-                        return Ok(Attempt::Unknown(status.message().to_owned()));
-                    }
-                    Err(ClientError::Refused(Box::new(status)))
-                }
-                Err(status) if session.is_some() => leader.go_around(&to, &older, &status).await,
-                Err(status) => {
-                    client.check_version(&to, version, until).await?;
-                    Ok(Attempt::elsewhere(status.message()))
-                }
+                Err(status) if session.is_some() && is_missing_route(&status) => leader.go_around(&to, &status).await,
+                Err(status) => leader.after_failure(&to, status).await,
             }
         });
 
@@ -390,71 +360,11 @@ impl Client {
             Err(attempt) => Ok(attempt),
         }
     }
-
-    /// Notes the committed version from a node's status, or leaves a node that cannot tell it. Versions never fall, so
-    /// the answer stays true.
-    ///
-    /// # Errors
-    /// If the cluster has not reached `needed`.
-    async fn check_version(&self, at: &Arc<Connection>, needed: u16, until: Instant) -> Result<(), ClientError> {
-        let leader = &self.inner.leader;
-        let until = until.min(Instant::now() + NODE_TIMEOUT);
-        let mut cluster = ClusterClient::new(at.channel());
-        let call = cluster.status(request(StatusRequest {}, time_left(until)));
-        let status = match answer_by(until, call).await {
-            Ok(status) => status.into_inner(),
-            Err(status) if is_final(&status) => {
-                return Err(ClientError::Refused(Box::new(status)));
-            }
-            Err(_) => {
-                leader.lost(at, NO_ANSWER).await;
-                return Ok(());
-            }
-        };
-
-        // Releases before 0.1.3 report no version, and know only the first.
-        let version = status.upgrade.map_or(1, |upgrade| upgrade.machine_version);
-        at.reported_version.store(version, Ordering::Relaxed);
-        if version >= u32::from(needed) {
-            return Ok(());
-        }
-
-        let why = format!("needs version {needed}, and the cluster is at {version}");
-        let forwards = self.inner.forward && status.leader_id != 0;
-        if version > 0 && (forwards || status.leader_id == status.node_id) {
-            let field = "command".to_owned();
-            return Err(ClientError::Invalid { field, why });
-        }
-
-        let why = "the cluster's version is not known without a leader";
-        leader.leave(at, &status.leader_endpoint, why).await;
-        Ok(())
-    }
-}
-
-/// Makes the call. A `plain` command takes the one that every release has.
-async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: bool) -> MachineResult {
-    let answer = if plain {
-        let request = request.map(|submit| MachineProposeRequest { command: submit.command, forward: submit.forward });
-        call(channel, "/conveyor.raft.v1.Machine/Propose", request).await?
-    } else {
-        call(channel, "/conveyor.raft.v1.MachineCommands/Submit", request).await?
-    };
-    let (metadata, applied, _) = answer.into_parts();
-    Ok(MachineAnswer {
-        data: applied.response,
-        at: ReadAt { index: applied.index, ..Default::default() },
-        founding: founding::read(&metadata),
-    })
 }
 
 /// A unary call that takes its message back after a failure, unless the connection has taken it. At a GOAWAY, hyper
 /// drops the request that waits for a free stream, with an error that a sent one can have too.
-async fn call<M: prost::Message + 'static>(
-    channel: Channel,
-    path: &'static str,
-    request: Request<M>,
-) -> Result<Response<MachineProposeResponse>, Status> {
+async fn submit(channel: Channel, request: Request<MachineSubmitRequest>) -> MachineResult {
     let not_sent = |why: String| Status::from_error(Box::new(ConnectError(why.into())));
     let request = request.map(|message| Arc::new(Mutex::new(Some(message))));
     let unsent = Arc::clone(request.get_ref());
@@ -462,12 +372,17 @@ async fn call<M: prost::Message + 'static>(
 
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
     grpc.ready().await.map_err(|error| not_sent(error.to_string()))?;
-    let path = PathAndQuery::from_static(path);
+    let path = PathAndQuery::from_static("/conveyor.raft.v1.MachineCommands/Submit");
     let called = grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
-    match called.await {
+    let (metadata, MachineProposeResponse { response, index }, _) = match called.await {
         Err(status) if status.source().is_some() && lock(&unsent).take().is_some() => {
-            Err(not_sent(status.message().to_owned()))
+            return Err(not_sent(status.message().to_owned()));
         }
-        answer => answer,
-    }
+        answer => answer?.into_parts(),
+    };
+    Ok(MachineAnswer {
+        data: response,
+        at: ReadAt { index, ..Default::default() },
+        founding: founding::read(&metadata),
+    })
 }

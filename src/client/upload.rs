@@ -177,13 +177,12 @@ impl Uploading {
         }
     }
 
-    /// The node's state of the upload. Older releases keep none, so that each attempt starts from the beginning.
+    /// The node's state of the upload.
     async fn known(&mut self) -> Result<GetUploadResponse, Status> {
         let snapshot_id = self.source.id.clone();
         let asked = self.backup.get_upload(GetUploadRequest { snapshot_id });
         match tokio::time::timeout(ASKING, asked).await {
             Ok(Ok(known)) => Ok(known.into_inner()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(Default::default()),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::unavailable("the node does not answer")),
         }

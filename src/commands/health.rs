@@ -41,7 +41,6 @@ pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     }
     let reason = answer.metadata().get(HEALTH_REASON).and_then(|header| header.to_str().ok());
     client.print(&json!({ word: false, "reason": reason }), |_| ())?;
-    // Nodes of older releases give none.
     let reason = reason.unwrap_or("see `status`");
     Err(Failure::new(format!("not {word}: {reason}")).with(Exit::Unavailable))
 }

@@ -135,14 +135,6 @@ async fn relay(client: &Client, members: &mut [MemberStatus]) {
     }
 }
 
-/// The release of a node. The first three do not report theirs.
-pub(crate) fn version(status: &StatusResponse) -> &str {
-    match status.version.as_str() {
-        "" => "<0.1.3",
-        version => version,
-    }
-}
-
 /// Why a leader cannot send its log to a member, if it has no connection.
 pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String> {
     // Of two incarnations the new one is the last.
@@ -212,7 +204,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         digest => say!("  digest      {}", output::digest(digest)),
     }
 
-    say!("  version     {}", version(status));
+    say!("  version     {}", status.version);
     if let Some(upgrade) = &status.upgrade {
         say!("  in use      {}", in_use(upgrade));
         if let Some(pending) = &upgrade.pending {

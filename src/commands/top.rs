@@ -397,7 +397,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         endpoint,
         node: status.node_id,
         role: status.role().word().to_owned(),
-        version: Some(crate::commands::status::version(status).to_owned()),
+        version: Some(status.version.clone()),
         term: status.term,
         last_index: status.last_index,
         commit_index: status.commit_index,

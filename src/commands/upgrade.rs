@@ -8,7 +8,7 @@ use crate::commands::output::{note, printable, say, table};
 use crate::proto::member_status::Answer;
 use crate::proto::upgrade_client::UpgradeClient;
 use crate::proto::{FinalizeRequest, MemberStatus, UpgradeStatus};
-use crate::server::failure::{Exit, Failure};
+use crate::server::failure::Failure;
 
 /// Show or finalise an upgrade.
 ///
@@ -52,13 +52,9 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         UpgradeCommand::Status(client) => (Client::new(client)?, false),
         UpgradeCommand::Finalize(client) => (Client::new(client)?, true),
     };
-    let too_old = || {
-        let why = "that node runs a release before 0.1.3: upgrade it, or ask another member";
-        Failure::new(why).with(Exit::Unavailable)
-    };
 
     let report = client.at_any(async |node| {
-        let mut status = client.status(node.clone()).await?.upgrade.ok_or_else(too_old)?;
+        let mut status = client.status(node.clone()).await?.upgrade.unwrap_or_default();
         // This comes first, because finalising ends the advice about a held upgrade.
         let all = client.status_of_all(node.clone()).await;
         let all = all.inspect_err(|why| note!("the members' advice is not known: {why}"));

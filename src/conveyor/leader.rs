@@ -20,7 +20,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const TABLES_IN_FLIGHT: usize = 256;
 /// The scheduler lets the other tasks of its thread run after considering pipelines for this long.
 const TIME_SLICE: Duration = Duration::from_millis(2);
-/// What placement waits for in a cluster at feature level 1.
+/// What placement and the calls of services wait for in a cluster at feature level 1.
 pub(super) const LEVEL_2: &str =
     "feature level 2, which the cluster reaches once all members are upgraded and connected";
 
@@ -116,7 +116,7 @@ async fn await_level2(node: &RaftNode) -> Option<()> {
         if Instant::now() >= warn_at {
             tracing::warn!(
                 node = node.id(),
-                "existing assignments are served, but new placement of stages and partitions waits for {LEVEL_2}"
+                "new placement, heartbeats of services and calls of groups wait for {LEVEL_2}"
             );
             warn_at = Instant::now() + Duration::from_secs(60);
         }

@@ -64,16 +64,6 @@ pub(super) fn spread(
     assigned
 }
 
-/// Partitions by member, for feature level 1, which cannot revoke any: each member keeps its own, and those without an
-/// owner go to the member with the fewest.
-pub(super) fn extended(group: &GroupState, partitions: &BTreeSet<u32>) -> BTreeMap<String, Vec<u32>> {
-    let mut assigned: BTreeMap<_, _> = group.members.iter().map(|(id, own)| (String::from(id), own.to_vec())).collect();
-    if let Some(fewest) = assigned.values_mut().min_by_key(|own| own.len()) {
-        fewest.extend(partitions.iter().filter(|partition| !group.owners.contains_key(*partition)));
-    }
-    assigned
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -1,6 +1,4 @@
 //! The index that the first state of a watch should reflect, in the metadata of the call.
-//!
-//! The released request cannot gain a field. Releases up to 0.1.7 ignore the metadata.
 
 use tonic::metadata::MetadataMap;
 

@@ -67,7 +67,6 @@ impl Any {
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
     let mut stated = details.details.iter().filter_map(stated_certainty);
-    // Older releases leave it unset in some details.
     if let Some(certainty) = stated.find(|stated| *stated != Certainty::Unspecified) {
         return certainty;
     }
@@ -213,7 +212,7 @@ mod tests {
             };
             assert_eq!(certainty(&Status::new(code, "why")), expected, "{code:?}");
         }
-        // Older releases send no certainty.
+        // A detail that states no certainty proves nothing.
         let silent = any(&proto::HandOverRefused::full_name(), &proto::HandOverRefused::default());
         assert_eq!(certainty(&with(silent)), Certainty::Unknown);
     }

@@ -2,8 +2,8 @@
 //!
 //! A session's ID is an index of the log, so a cluster that is founded anew at the same endpoints gives it out again.
 //! The edge names its founding when it opens a session or a stream of proposals, and clients repeat it in the calls of
-//! that session. Releases before 0.1.6 neither name nor check it. Since 0.1.7, the responses that have an index name it
-//! too, and clients repeat it in a read that waits for such an index, and in a watch that resumes from one.
+//! that session. The responses that have an index name it too, and clients repeat it in a read that waits for such an
+//! index, and in a watch that resumes from one.
 
 use tonic::metadata::MetadataMap;
 

@@ -146,8 +146,7 @@ pub(crate) fn is_question(kind: EntryKind, payload: &[u8]) -> bool {
 /// A proposal on its way from a follower to the leader.
 #[derive(Debug)]
 pub struct Forward {
-    /// 0 if the sender takes its own response where the answer has none. Earlier releases send the term in which the
-    /// receiver leads, as far as they know.
+    /// Always 0, which tells a leader of 0.1.13 that the sender takes its own response where the answer has none.
     pub term: Term,
     /// A command or a system entry.
     pub kind: EntryKind,
@@ -162,10 +161,6 @@ pub struct Forward {
     /// Receives the answer.
     pub reply: ForwardReply,
 }
-
-/// The value of [`Forward::term`] by which a follower says that it can compute the response itself. No leader has
-/// this term, and earlier releases ignore the field.
-pub(crate) const TAKES_OWN_RESPONSE: Term = 0;
 
 impl Forward {
     /// A query. `callback` is called once, as in [`ForwardReply::new`].

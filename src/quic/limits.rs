@@ -109,8 +109,7 @@ const FORWARD_CONNECTION_WINDOW: u32 = 25 * MIB / 4;
 const FORWARD_SEND_WINDOW: u32 = 4 * MIB;
 /// Answers to forwarded proposals, which carry their responses.
 const ANSWER_WINDOW: u32 = RESPONSE_BYTES as u32;
-/// Proposals for one peer from which on those that do not wait for room are refused. A leader reads no more than this
-/// from an earlier release, which needs every response.
+/// Proposals for one peer from which on those that do not wait for room are refused.
 pub(super) const FORWARDS: usize = crate::config::limits::MAX_FORWARDS;
 /// Unanswered proposals forwarded to one peer. The sender holds more back; the leader does not read them.
 pub(super) const FORWARDS_IN_FLIGHT: usize = crate::config::limits::MAX_FORWARDS_IN_FLIGHT;

@@ -253,13 +253,6 @@ pub trait StateMachine: Send + 'static {
         Self::encode_response(response)
     }
 
-    /// Replaces [`response_to_peer`](Self::response_to_peer) for nodes that take their own response if they cannot
-    /// read the leader's. [`response_from_peer`](Self::response_from_peer) reads both forms.
-    #[doc(hidden)]
-    fn compact_response(response: &Self::Response) -> Option<Vec<u8>> {
-        Self::response_to_peer(response)
-    }
-
     /// Decodes what [`response_to_peer`](Self::response_to_peer) returned.
     fn response_from_peer(bytes: &[u8]) -> Option<Self::Response> {
         Self::decode_response(bytes)

@@ -6,7 +6,7 @@
 pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
 /// A flag in the `index` of the reply to [`STATUS_QUERY`]: the node's priority is not to bring it the lead.
 pub(crate) const STATUS_DECLINES: u64 = 1;
-/// Another such flag: the node is slow. Releases before 0.1.9 neither set nor read these flags.
+/// Another such flag: the node is slow.
 pub(crate) const STATUS_SLOW: u64 = 2;
 /// Asks a member for the address that it offers.
 pub(crate) const ADDRESS_QUERY: &[u8] = &[0, 2];

@@ -355,9 +355,9 @@ async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtim
             once.expect("applied");
         }
         if reconnects {
-            let cut = async { nodes.call("Propose").await.cut() };
+            let cut = async { nodes.call("Submit").await.cut() };
             join!(client.propose_bytes([1]), cut).0.expect_err("cut");
-            let answered = async { nodes.call("Propose").await.send(&()) };
+            let answered = async { nodes.call("Submit").await.send(&()) };
             join!(client.propose_bytes([1]), answered).0.expect("applied");
         }
         if has_runtime {

@@ -159,10 +159,10 @@ impl Flooded {
     }
 }
 
-fn request(term: u64, id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
+fn request(id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
     let mut out = vec![0x3c, 0, 32, 0];
     out.extend(body_len.to_le_bytes());
-    out.extend(term.to_le_bytes());
+    out.extend(0u64.to_le_bytes());
     out.extend(id.to_le_bytes());
     // In no sequence.
     out.extend([0; 16]);
@@ -177,25 +177,12 @@ fn a_peer_that_reads_slowly_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
-    read_no_answers(1);
-}
-
-/// Term 0 lets it have thousands of proposals in flight.
-#[test]
-fn a_peer_that_takes_its_own_responses_and_reads_slowly_uses_bounded_memory() {
-    if !in_own_process() {
-        return;
-    }
-    read_no_answers(0);
-}
-
-fn read_no_answers(term: u64) {
     let mut flooded = Flooded::new();
     let (connection, mut send, _recv) = flooded.peer(3);
     // Asks without a pause and reads no answer.
     let flood = flooded.runtime.spawn(async move {
         for id in 0.. {
-            if send.write_all(&request(term, id, &[1; 1000], 1000)).await.is_err() {
+            if send.write_all(&request(id, &[1; 1000], 1000)).await.is_err() {
                 break;
             }
         }
@@ -220,7 +207,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
     for _ in 0..3 {
         let (_connection, mut send, _recv) = flooded.peer(3);
         let before = allocated();
-        flooded.runtime.block_on(send.write_all(&request(1, 0, &[], announced))).expect("taken");
+        flooded.runtime.block_on(send.write_all(&request(0, &[], announced))).expect("taken");
         let end = Instant::now() + Duration::from_millis(200);
         let mut held = 0;
         while Instant::now() < end {
@@ -231,7 +218,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
     }
     let (_connection, mut send, _recv) = flooded.peer(3);
     // All but the last byte of it.
-    let almost = request(1, 0, &vec![1; announced as usize - 1], announced);
+    let almost = request(0, &vec![1; announced as usize - 1], announced);
     flooded.runtime.block_on(send.write_all(&almost)).expect("taken");
     let end = Instant::now() + Duration::from_secs(2);
     let (most, longest) = flooded.meanwhile(0, || Instant::now() > end);
@@ -352,7 +339,7 @@ fn a_repeated_sequence_number_is_out_of_order() {
     let flooded = Flooded::new();
     for (numbers, closes) in [(&[7, 8][..], false), (&[7, 7], true), (&[7, 6], true)] {
         let (connection, mut send, _recv) = flooded.peer(3);
-        let bytes: Vec<_> = numbers.iter().flat_map(|&id| request(1, id, b"x", 1)).collect();
+        let bytes: Vec<_> = numbers.iter().flat_map(|&id| request(id, b"x", 1)).collect();
         flooded.runtime.block_on(async {
             send.write_all(&bytes).await.expect("sent");
             let wait = if closes { WAIT } else { WAIT / 20 };

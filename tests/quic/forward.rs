@@ -407,19 +407,18 @@ fn thousands_of_small_proposals_are_in_flight_at_once() {
     assert!(answers.iter().all(|answer| told(answer) == Ok(applied(1, b"small"))));
 }
 
-/// 64 MiB of responses are ready at once. An earlier release, which sends a term, needs them all.
+/// 64 MiB of responses are ready at once.
 #[test]
-fn responses_beyond_the_budget_are_left_out_only_for_a_peer_that_takes_its_own() {
+fn responses_beyond_the_budget_are_left_out() {
     static LARGE: [u8; 1 << 20] = [0; _];
     let (mut one, two) = pair();
-    for (term, count) in [(0, 64), (0, 64), (3, 12)] {
+    for _ in 0..2 {
         let queue = |_| {
-            let (mut forward, answer) = proposal(EntryKind::Command, vec![1], 60 * SECOND);
-            forward.term = term;
+            let (forward, answer) = proposal(EntryKind::Command, vec![1], 60 * SECOND);
             one.transport.forward(2, forward);
             answer
         };
-        let answers: Vec<_> = (0..count).map(queue).collect();
+        let answers: Vec<_> = (0..64).map(queue).collect();
         let held: Vec<_> = answers.iter().map(|_| asked(&two).1).collect();
         for forward in held {
             forward.reply.answer(Ok(applied(1, &LARGE)));
@@ -427,7 +426,7 @@ fn responses_beyond_the_budget_are_left_out_only_for_a_peer_that_takes_its_own()
         let with = |outcome: &Forwarded, response| *outcome == Ok(applied(1, response));
         let (whole, rest): (Vec<_>, Vec<_>) = answers.iter().map(told).partition(|outcome| with(outcome, &LARGE));
         assert!(whole.len() >= 3 && rest.iter().all(|outcome| with(outcome, b"")));
-        assert_eq!(rest.is_empty(), term != 0);
+        assert!(!rest.is_empty());
     }
 }
 

@@ -1,6 +1,5 @@
 //! Finds the leader and follows the hints of followers.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as StdMutex};
 use std::time::Duration;
@@ -14,7 +13,7 @@ use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::Nodes;
 use crate::client::error::ClientError;
 use crate::client::probe::Prober;
-use crate::client::retry::{Attempt, Attempted, NO_ANSWER};
+use crate::client::retry::{Attempt, NO_ANSWER};
 use crate::client::streams::call_stream::{CallStream, StreamOutcome};
 use crate::client::streams::items::RouterOutcomes;
 use crate::concurrency::lock;
@@ -30,9 +29,6 @@ const BACKOFF: Backoff = Backoff::between(Duration::from_millis(5), Duration::fr
 /// this long for the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// The endpoints without sessions that one call has met.
-pub(in crate::client) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
-
 /// A stream of the router's commands.
 pub(in crate::client) type ProposeStream = CallStream<Option<Outcome>>;
 
@@ -46,10 +42,6 @@ pub(in crate::client) struct Connection {
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
     left: AtomicBool,
-    /// The node before this one had no sessions and may be the leader, so this one is asked to forward.
-    pub(in crate::client) is_detour: bool,
-    /// The cluster's version according to a node that does not check versions itself, or 0.
-    pub(in crate::client) reported_version: AtomicU32,
 }
 
 impl Connection {
@@ -76,8 +68,6 @@ pub(in crate::client) struct Leader {
     follow_hints: bool,
     in_use: InUse,
     state: Mutex<State>,
-    /// Whether the next connection is a detour.
-    needs_detour: AtomicBool,
     /// Failures in a row.
     failures: AtomicU32,
     /// The last error, reported at the deadline.
@@ -99,7 +89,6 @@ impl Leader {
             follow_hints,
             in_use,
             state: Mutex::default(),
-            needs_detour: AtomicBool::new(false),
             failures: AtomicU32::new(0),
             last_error: StdMutex::new("no node answered".to_owned()),
         }
@@ -203,8 +192,6 @@ impl Leader {
                         prober: Arc::default(),
                         stream: OnceCell::new(),
                         left: AtomicBool::new(false),
-                        is_detour: self.needs_detour.swap(false, Ordering::Relaxed),
-                        reported_version: AtomicU32::new(0),
                     }));
                 }
                 Err(why) => {
@@ -234,33 +221,6 @@ impl Leader {
             self.nodes.members.note_failure();
         }
         self.note_failure(why);
-    }
-
-    /// Gives up a connection to a node without sessions, and adds it to those that the call has `met`. Any newer node
-    /// can forward to it.
-    ///
-    /// # Errors
-    /// If every endpoint is such a node.
-    pub(in crate::client) async fn go_around<T>(
-        &self,
-        connection: &Arc<Connection>,
-        met: &OlderNodes,
-        refusal: &Status,
-    ) -> Attempted<T> {
-        let endpoint = &connection.endpoint;
-        let why = format!(
-            "{endpoint} offers no sessions: for a state machine other than the router's they need release 0.1.4"
-        );
-        self.needs_detour.store(true, Ordering::Relaxed);
-        self.leave(connection, "", &why).await;
-
-        let mut met = lock(met);
-        met.insert(endpoint.clone());
-        if !self.nodes.are_among(&met) {
-            return Ok(Attempt::elsewhere(why));
-        }
-        let details = refusal.details().to_vec().into();
-        Err(ClientError::Refused(Box::new(Status::with_details(refusal.code(), why, details))))
     }
 
     /// Gives up a connection that seems broken, unless the node only [makes calls wait](Link::is_throttled).
@@ -357,8 +317,6 @@ mod tests {
             prober: Arc::default(),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),
-            is_detour: false,
-            reported_version: AtomicU32::new(0),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The known nodes, the links to them, and which of them to avoid.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -85,11 +85,6 @@ impl Nodes {
     /// Number of endpoints, at least 1.
     pub(in crate::client) fn count(&self) -> u32 {
         u32::try_from(self.endpoints().len()).unwrap_or(u32::MAX).max(1)
-    }
-
-    /// Whether `some` includes every endpoint.
-    pub(in crate::client) fn are_among(&self, some: &BTreeSet<String>) -> bool {
-        self.endpoints().iter().all(|endpoint| some.contains(endpoint))
     }
 
     /// The next endpoint, round-robin.

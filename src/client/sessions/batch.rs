@@ -4,26 +4,26 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::numbers::BATCH;
-use super::position::{Command, request_with_founding};
+use super::position::request_with_founding;
 use super::session::Session;
 use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
-use crate::client::failures::CommandReply;
+use crate::client::failures::{CommandReply, is_missing_route};
 use crate::client::hedge::OpenAttempts;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{Attempt, Attempted, answer_by, error_after_attempts, pause, retry};
 use crate::client::streams::call_stream::OutcomeReader;
 use crate::client::streams::items::{MAX_ANSWER, MachineOutcomes, timeout_ms};
 use crate::config::limits::MAX_LARGE_COMMAND;
-use crate::grpc::details::{certainty, detail, is_final};
+use crate::grpc::details::{detail, is_final};
 use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, Certainty, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem, SubmitItems,
+    self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem, SubmitItems,
 };
 use crate::router::RouterCommand;
 
@@ -63,13 +63,7 @@ impl Session {
         &self,
         commands: Vec<RouterCommand>,
     ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
-        let until = self.client.until();
-        let mut batch = Batch::<proto::RouterCommand>::new(commands.into_iter().map(Into::into))?;
-        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
-        if let Err(error) = self.send_batch(&mut batch, reserved.first, until).await {
-            batch.give_up(&error);
-        }
-        Ok(batch.results.into_iter().flatten().collect())
+        self.propose_in_order(commands.into_iter().map(proto::RouterCommand::from)).await
     }
 
     /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
@@ -87,20 +81,18 @@ impl Session {
         &self,
         commands: Vec<EncodedCommand>,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
-        let until = self.client.until();
-        let mut batch = Batch::new(commands.into_iter())?;
-        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
+        self.propose_in_order(commands.into_iter()).await
+    }
 
-        match self.send_batch(&mut batch, reserved.first, until).await {
-            // Nodes before 0.1.7 have no call that keeps the order.
-            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
-                if certainty(&status) != Certainty::NotApplied {
-                    batch.unknown.fill(Some(status.message().to_owned()));
-                }
-                self.send_singly(&mut batch, reserved.first).await;
-            }
-            Err(error) => batch.give_up(&error),
-            Ok(()) => {}
+    async fn propose_in_order<C: Batched>(
+        &self,
+        commands: impl ExactSizeIterator<Item = C>,
+    ) -> Result<Vec<Result<C::Response, ClientError>>, ClientError> {
+        let until = self.client.until();
+        let mut batch = Batch::new(commands)?;
+        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
+        if let Err(error) = self.send_batch(&mut batch, reserved.first, until).await {
+            batch.give_up(&error);
         }
         Ok(batch.results.into_iter().flatten().collect())
     }
@@ -176,6 +168,7 @@ impl Session {
             let leader = &client.inner.leader;
             let replies = match answer_by(until, C::send(to.channel(), request)).await {
                 Ok(replies) => replies,
+                Err(status) if is_missing_route(&status) => return leader.go_around(&to, &status).await,
                 Err(status) if is_final(&status) => {
                     return Err(ClientError::Refused(Box::new(status)));
                 }
@@ -191,31 +184,6 @@ impl Session {
         };
 
         leader.attempt_repeatable(&connection, open_attempts, Box::pin(attempt)).await
-    }
-
-    /// Sends each command without a result once the one before has its result. Each has a deadline of its own.
-    async fn send_singly(&self, batch: &mut Batch<EncodedCommand>, first: u64) {
-        while let Some(open) = batch.first_open() {
-            let position = self.position(first + open as u64);
-            let unknown = &mut batch.unknown[open];
-            let until = self.client.until();
-            let result = batch.commands[open].replicate(&self.client, Some(&position), until, unknown).await;
-
-            let is_settled = match &result {
-                Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
-                Err(ClientError::Refused(status)) => {
-                    status.code() == Code::PermissionDenied && certainty(status) == Certainty::NotApplied
-                }
-                Err(_) => false,
-            };
-
-            batch.results[open] = Some(result);
-            // A later command could overtake this one, or leave a gap in its place.
-            if !is_settled {
-                let why = "an earlier command of the batch has failed".to_owned();
-                batch.give_up(&ClientError::Deadline { why });
-            }
-        }
     }
 }
 

@@ -10,8 +10,8 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::position::request_with_founding;
-use crate::client::connections::leader::OlderNodes;
 use crate::client::error::ClientError;
+use crate::client::failures::is_missing_route;
 use crate::client::hedge::OpenAttempts;
 use crate::client::retry::{Attempt, Attempted, answer_by, retry};
 use crate::client::{Client, Inner};
@@ -32,12 +32,10 @@ pub(in crate::client) enum OnOverload {
 /// What the attempts of one call have in common.
 struct SessionCall<Q> {
     method: &'static str,
-    /// The request without and with forwarding.
-    messages: [Q; 2],
+    message: Q,
     founding: Option<Incarnation>,
     until: Instant,
     on_overload: OnOverload,
-    older: OlderNodes,
     open_attempts: OpenAttempts,
 }
 
@@ -58,17 +56,16 @@ impl Client {
         until: Instant,
         on_overload: OnOverload,
     ) -> Result<SessionId, ClientError> {
-        let open = |forward| OpenSessionRequest { forward };
+        let open = OpenSessionRequest { forward: self.inner.forward };
         let opening = self.session_call("OpenSession", open, None, until, on_overload);
         let opened: Response<OpenSessionResponse> = opening.await?;
         Ok(SessionId { index: opened.get_ref().session, founding: founding::read(opened.metadata()) })
     }
 
-    /// `message` is told whether to ask for forwarding.
     pub(in crate::client) async fn session_call<Q, A>(
         &self,
         method: &'static str,
-        message: impl Fn(bool) -> Q,
+        message: Q,
         founding: Option<Incarnation>,
         until: Instant,
         on_overload: OnOverload,
@@ -77,15 +74,8 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let call = SessionCall {
-            method,
-            messages: [message(false), message(true)],
-            founding,
-            until,
-            on_overload,
-            older: OlderNodes::default(),
-            open_attempts: OpenAttempts::default(),
-        };
+        let call =
+            SessionCall { method, message, founding, until, on_overload, open_attempts: OpenAttempts::default() };
         retry(until, true, &mut None, || self.session_attempt(&call)).await
     }
 
@@ -94,16 +84,11 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let method = call.method;
-        let founding = call.founding;
-        let until = call.until;
+        let SessionCall { method, message, founding, until, on_overload, .. } = *call;
         let connection = self.inner.leader.connection(until).await?;
-        let message = call.messages[usize::from(self.inner.forward || connection.is_detour)];
 
         let client = self.clone();
         let to = Arc::clone(&connection);
-        let older = call.older.clone();
-        let on_overload = call.on_overload;
         let attempt = async move {
             let services = client.inner.session_services();
             let answer = call_either_service(to.channel(), services, method, message, founding, until);
@@ -113,7 +98,7 @@ impl Client {
                     leader.served();
                     Ok(Attempt::Answered(answer))
                 }
-                Err(status) if status.code() == Code::Unimplemented => leader.go_around(&to, &older, &status).await,
+                Err(status) if is_missing_route(&status) => leader.go_around(&to, &status).await,
                 Err(status) if ends_call(&status, on_overload) => Err(ClientError::Refused(Box::new(status))),
                 Err(status) => leader.after_failure(&to, status).await,
             }

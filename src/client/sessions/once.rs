@@ -50,7 +50,7 @@ impl Client {
     ///
     /// # Errors
     /// As `propose_once` and [`propose_to`](Self::propose_to). If a response of more than 16 KiB is lost on its way,
-    /// the error is [`ClientError::AnswerNotKept`]. The call is refused if every endpoint runs a release before 0.1.4.
+    /// the error is [`ClientError::AnswerNotKept`].
     pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);

@@ -56,8 +56,7 @@ impl Client {
     /// Opens a session, with the router or with [your own state machine](Session::propose_to).
     ///
     /// # Errors
-    /// As [`propose`](Self::propose). An unused session may be left behind; it expires. With your own state machine,
-    /// [`ClientError::Refused`] if every endpoint runs a release before 0.1.4.
+    /// As [`propose`](Self::propose). An unused session may be left behind; it expires.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
         let id = self.open_session_id(self.until(), OnOverload::Wait).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
@@ -81,7 +80,7 @@ impl Client {
                 continue;
             }
 
-            let keep = |forward| KeepAliveRequest { session, forward };
+            let keep = KeepAliveRequest { session, forward: self.inner.forward };
             let kept = self
                 .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), OnOverload::Wait)
                 .await;
@@ -121,7 +120,7 @@ impl Session {
     pub async fn close(self) -> Result<(), ClientError> {
         let session = self.id.index;
         let founding = self.id.founding;
-        let close = |forward| CloseSessionRequest { session, forward };
+        let close = CloseSessionRequest { session, forward: self.client.inner.forward };
         let client = &self.client;
         let until = self.client.until();
         match client.session_call("CloseSession", close, founding, until, OnOverload::Wait).await {

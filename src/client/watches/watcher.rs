@@ -50,7 +50,7 @@ struct WatchStream {
     may_widen: bool,
     /// The latest message was a part of a state that goes on.
     is_within_state: bool,
-    /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
+    /// The founding of the node's cluster, if it has one.
     founding: Option<Incarnation>,
 }
 

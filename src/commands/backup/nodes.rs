@@ -12,10 +12,9 @@ use crate::commands::client::{Client, answer, failure_of, may_have_effect, read}
 use crate::commands::output::note;
 use crate::grpc::{certainty, detail};
 use crate::proto::backup_client::BackupClient;
-use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    BackupFailed, Consistency, CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest,
-    ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
+    BackupFailed, CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
+    SnapshotMetadata, StateMetadata,
 };
 use crate::server::failure::{Exit, Failure};
 
@@ -38,7 +37,7 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
         };
 
         if needs_quorum && state.commit_index > 0 {
-            match create_confirmed(client, node.clone(), &request).await {
+            match create_confirmed(node.clone(), &request).await {
                 Ok(Some(made)) => {
                     if nth > 0 {
                         note!("note: the backup is at {endpoint}");
@@ -176,30 +175,12 @@ async fn state_at(client: &Client, endpoint: &str) -> Result<(Channel, StateMeta
 }
 
 /// Returns nothing if the node cannot confirm that it has every acknowledged command.
-async fn create_confirmed(
-    client: &Client,
-    node: Channel,
-    request: &CreateSnapshotRequest,
-) -> Result<Option<SnapshotMetadata>, Status> {
-    // Releases up to 0.1.3 do not confirm a backup themselves.
-    let summary = client.request(SummaryRequest { consistency: Consistency::Linearizable as i32, at_least_index: 0 });
-    let has_read = match RouterClient::new(node.clone()).summary(summary).await {
-        Ok(_) => true,
-        // The node runs another state machine.
-        Err(status) if status.code() == Code::Unimplemented => false,
-        Err(_) => return Ok(None),
-    };
-
+async fn create_confirmed(node: Channel, request: &CreateSnapshotRequest) -> Result<Option<SnapshotMetadata>, Status> {
     // No timeout, since the duration depends on the size of the state.
-    let made = BackupClient::new(node).create_snapshot(request.clone()).await;
-    match &made {
-        Err(status) if has_reason(status, "Unconfirmed") => return Ok(None),
-        Ok(made) if !has_read && !made.metadata().contains_key("conveyor-raft-confirmed") => {
-            note!("warning: the node's release does not confirm backups, so this one may lack acknowledged commands");
-        }
-        _ => {}
+    match BackupClient::new(node).create_snapshot(request.clone()).await {
+        Err(status) if has_reason(&status, "Unconfirmed") => Ok(None),
+        made => made.map(|made| Some(made.into_inner())),
     }
-    made.map(|made| Some(made.into_inner()))
 }
 
 fn has_reason(status: &Status, reason: &str) -> bool {

@@ -10,7 +10,6 @@ use tokio::time::timeout;
 use crate::commands::client::Client;
 use crate::commands::output::{self, say};
 use crate::commands::split;
-use crate::commands::status::version;
 use crate::proto::member_status::Answer;
 use crate::proto::{Configuration, Member, MembershipResponse, StatusResponse};
 use crate::server::failure::Failure;
@@ -110,7 +109,7 @@ async fn releases(client: &Client) -> Releases {
         && let Some(answer) = asking.join_next().await
     {
         for status in answer.ok().flatten().unwrap_or_default() {
-            releases.insert(status.node_id, version(&status).to_owned());
+            releases.insert(status.node_id, status.version.clone());
         }
     }
     releases

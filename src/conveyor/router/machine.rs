@@ -151,10 +151,6 @@ impl StateMachine for RouterStateMachine {
     }
 
     fn response_to_peer(response: &RouterResponse) -> Option<Vec<u8>> {
-        serde_json::to_vec(response).ok()
-    }
-
-    fn compact_response(response: &RouterResponse) -> Option<Vec<u8>> {
         response.to_peer()
     }
 

@@ -14,6 +14,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::conveyor::api::audit;
 use crate::conveyor::api::long_lists::{Effort, Lists};
 use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
+use crate::conveyor::leader::LEVEL_2;
 use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::made_uncertain;
@@ -133,18 +134,24 @@ impl Calls {
         }
     }
 
-    /// Whether commands of feature level 2 may be proposed. If so, the state keeps the records of that level from here
-    /// on, such as which tables a sidecar has yet to hear of.
-    pub(super) async fn level2(&self, deadline: Deadline) -> Result<bool, Status> {
-        self.uses_level(2, deadline).await
+    /// Waits until commands of feature level 2 may be proposed. The state keeps the records of that level from here on,
+    /// such as which tables a sidecar has yet to hear of.
+    pub(super) async fn await_level2(&self, deadline: Deadline) -> Result<(), Status> {
+        while !self.uses_level(2, deadline).await? {
+            if deadline.left() < 2 * RETRY || self.node.status().stopping {
+                return Err(Status::unavailable(format!("the call waits for {LEVEL_2}")));
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+        Ok(())
     }
 
-    /// The same for feature level 3.
+    /// Whether commands of feature level 3 may be proposed. The state then keeps the records of that level.
     pub(super) async fn level3(&self, deadline: Deadline) -> Result<bool, Status> {
         self.uses_level(3, deadline).await
     }
 
-    async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
+    pub(super) async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
         let known = self.level_in_use.load(Ordering::Acquire);
         if known >= needed {
             return Ok(true);
@@ -320,7 +327,6 @@ fn is_idempotent(command: &RouterCommand) -> bool {
                 | C::DeregisterSidecar { .. }
                 | C::RegisterService { .. }
                 | C::EndRegistration { .. }
-                | C::JoinGroup { .. }
                 | C::EnterGroup { .. }
                 | C::LeaveGroup { .. }
                 | C::UseLevel2 {}

@@ -17,7 +17,7 @@ use crate::router::{CommandOutput, GroupState, Id, PlacedStage, Rejection, Route
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
-use crate::conveyor::partitions::{extended, is_ours};
+use crate::conveyor::partitions::is_ours;
 use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointService;
 use crate::proto::conveyor_etl::checkpoint::{
     CommitGroupOffsetRequest, CommitGroupOffsetResponse, CommitOffsetRequest, CommitOffsetResponse,
@@ -155,35 +155,35 @@ impl Checkpoints {
     /// Commits an offset for the member that owns the partition: Conveyor's callers do not say who they are. A
     /// partition that no member has yet is assigned first.
     async fn commit_for_group(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
-        if self.calls.level2(deadline).await? {
-            let commit = RouterCommand::CommitPartitionOffset {
-                group_id: request.group_id.clone(),
-                source_id: request.source_id.clone(),
-                partition: request.partition,
-                offset: request.offset,
-            };
-            let response = self.calls.respond(commit, deadline).await?;
-            let index = response.index;
-            let unowned = match response.into_result() {
-                Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
-                Err(unowned @ Rejection::FenceRequired { .. }) => unowned,
-                Err(rejection) => return Err(refused(&rejection)),
-            };
+        self.calls.await_level2(deadline).await?;
+        let commit = RouterCommand::CommitPartitionOffset {
+            group_id: request.group_id.clone(),
+            source_id: request.source_id.clone(),
+            partition: request.partition,
+            offset: request.offset,
+        };
+        let response = self.calls.respond(commit, deadline).await?;
+        let index = response.index;
+        let unowned = match response.into_result() {
+            Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
+            Err(unowned @ Rejection::FenceRequired { .. }) => unowned,
+            Err(rejection) => return Err(refused(&rejection)),
+        };
 
-            let state = self.calls.read_at(index, deadline).await?;
-            let gets_owner = |group: &Arc<GroupState>| {
-                group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
-            };
-            if !state.view.groups.get(request.group_id.as_str()).is_some_and(gets_owner) {
-                return Err(refused(&unowned));
-            }
+        let state = self.calls.read_at(index, deadline).await?;
+        let gets_owner = |group: &Arc<GroupState>| {
+            group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
+        };
+        if !state.view.groups.get(request.group_id.as_str()).is_some_and(gets_owner) {
+            return Err(refused(&unowned));
         }
+        drop(state);
 
         // Boxed, since it is rare and its future is large.
         Box::pin(self.commit_by_state(request, deadline)).await
     }
 
-    /// The same with a view of the state, for a partition without an owner and for clusters at feature level 1.
+    /// The same with a view of the state, for a partition without an owner.
     async fn commit_by_state(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
         let id = request.group_id.as_str();
         let partition = request.partition;
@@ -248,7 +248,6 @@ impl Checkpoints {
     ) -> Result<(), Status> {
         lock(&unowned.partitions).insert(partition);
         let _turn = unowned.turn.lock().await;
-        let is_level2 = self.calls.level2(deadline).await?;
 
         let state = self.calls.node.state().await;
         let group = state.groups.get(id);
@@ -259,15 +258,7 @@ impl Checkpoints {
         let wanted = std::mem::take(&mut *lock(&unowned.partitions));
         let all = group.owners.keys().chain(&wanted).copied();
         let all = all.chain([partition]).collect();
-        let assign = if is_level2 {
-            spread_command(&state, group, &all)
-        } else {
-            RouterCommand::AssignPartitions {
-                group_id: id.into(),
-                assignments: extended(group, &all),
-                generation: group.generation + 1,
-            }
-        };
+        let assign = spread_command(&state, group, &all);
         drop(state);
 
         let response = self.calls.respond(assign, deadline).await?;

@@ -8,8 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::calls::AHEAD;
-use crate::conveyor::description::{self, is_run_by_host};
-use crate::conveyor::leader::LEVEL_2;
+use crate::conveyor::description;
 use crate::conveyor::pods::workload;
 use crate::conveyor::scheduler::{Heard, near_misses, placed_stages, running_version};
 use crate::conveyor::selector::Selector;
@@ -88,11 +87,10 @@ impl Fleet for FleetService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<Self::DescribePipelinesStream>, Status> {
-        let node = self.node.clone();
         let lost_us = self.lost_us;
         let is_single = !request.get_ref().id.is_empty();
         let describe = move |state: &_, pipeline: &_| {
-            let mut description = describe_pipeline(state, pipeline, node.committed_level());
+            let mut description = describe_pipeline(state, pipeline);
             mark_silent(state, &mut description.stages, lost_us);
             if is_single {
                 add_near_misses(state, pipeline, &mut description.waits, lost_us);
@@ -114,11 +112,7 @@ impl Fleet for FleetService {
     }
 }
 
-pub(super) fn describe_pipeline(
-    state: &RouterState,
-    pipeline: &PipelineState,
-    feature_level: u32,
-) -> PipelineDescription {
+pub(super) fn describe_pipeline(state: &RouterState, pipeline: &PipelineState) -> PipelineDescription {
     let id = &pipeline.pipeline_id;
     let placement = state.placement(id);
 
@@ -148,13 +142,7 @@ pub(super) fn describe_pipeline(
     });
     let stages: Vec<_> = stages.collect();
 
-    let waits = match placement {
-        Some(placement) => placement.waits.iter().map(Into::into).collect(),
-        None if feature_level < 2 && pipeline.enabled && !is_run_by_host(pipeline) => {
-            waits_at_level1(state, pipeline, &stages)
-        }
-        None => Vec::new(),
-    };
+    let waits = placement.iter().flat_map(|placement| &placement.waits).map(Into::into).collect();
 
     PipelineDescription {
         pipeline: Some(pipeline.into()),
@@ -191,21 +179,6 @@ fn add_near_misses(state: &RouterState, pipeline: &PipelineState, waits: &mut [W
     }
 }
 
-/// The stages without a sidecar, or all stages if the pipeline has changed since it was assigned.
-fn waits_at_level1(state: &RouterState, pipeline: &PipelineState, stages: &[StageDescription]) -> Vec<Wait> {
-    let id = &pipeline.pipeline_id;
-    let holders = state.sidecars_of(id).filter_map(|holder| state.sidecars.get(holder));
-    let mut tables = holders.filter_map(|holder| holder.assignments.get(id));
-    let has_changed = tables.all(|table| table.revision < pipeline.revision);
-    let waiting = stages.iter().filter(|stage| has_changed || stage.sidecars.is_empty());
-    let wait = |stage: &StageDescription| Wait {
-        stage_id: stage.stage_id.clone(),
-        service: stage.service.clone(),
-        reason: LEVEL_2.to_owned(),
-    };
-    waiting.map(wait).collect()
-}
-
 fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> SidecarDescription {
     let id = &sidecar.sidecar_id;
     let told = state.coordination.deliveries.get(id).into_iter().flat_map(|delivery| &delivery.pipelines);
@@ -223,32 +196,5 @@ fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros
         draining: state.coordination.draining.contains_key(id),
         pipelines: sidecar.assignments.keys().map(Into::into).collect(),
         unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use prost::Message;
-
-    use super::*;
-    use crate::conveyor::tests::{Replica, pipeline};
-    use crate::router::RouterCommand;
-
-    #[test]
-    fn at_level_1_a_stage_without_an_assignment_says_that_it_waits_for_level_2() {
-        let mut replica = Replica::default();
-        replica.apply(RouterCommand::CreatePipeline {
-            pipeline_id: "p".into(),
-            name: String::new(),
-            config: pipeline("p", &["read", "mask"]).encode_to_vec(),
-        });
-        replica.apply(RouterCommand::EnablePipeline { pipeline_id: "p".into() });
-        replica.apply(RouterCommand::register_sidecar("a", "a:1", ["read"]));
-        replica.apply(RouterCommand::assign_pipeline("p", "a", ["read"]));
-        let state = replica.state();
-        let [one, two] = [1, 2].map(|level| describe_pipeline(state, &state.pipelines["p"], level).waits);
-        let said: Vec<_> = one.iter().map(|wait| (&*wait.stage_id, &*wait.reason)).collect();
-        assert_eq!(said, [("mask", LEVEL_2)]);
-        assert!(two.is_empty());
     }
 }

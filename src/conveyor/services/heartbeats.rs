@@ -207,7 +207,7 @@ impl HeartbeatStream {
             return Ok(Some(told.renewal(id, health)));
         }
 
-        // The commands of earlier levels name no registration. The local state may not have a new one yet.
+        // The command of level 2 names no registration. The local state may not have a new one yet.
         if told.registration.is_some() && !told.is_registered(&*calls.node.state().await, id) {
             let state = calls.read_as(ReadConsistency::Linearizable, deadline).await?;
             if !told.is_registered(&state.view, id) {
@@ -215,12 +215,8 @@ impl HeartbeatStream {
             }
         }
 
-        let service_id = id.to_owned();
-        Ok(Some(if calls.level2(deadline).await? {
-            RouterCommand::RenewService { service_id, health }
-        } else {
-            RouterCommand::RenewLease { service_id }
-        }))
+        calls.await_level2(deadline).await?;
+        Ok(Some(RouterCommand::RenewService { service_id: id.to_owned(), health }))
     }
 
     /// The answer to a caller without a registration, which the stream then forgets.

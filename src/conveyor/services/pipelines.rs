@@ -185,8 +185,8 @@ fn text(rejection: Option<Rejection>) -> String {
 }
 
 /// Whether a pipeline runs, and which of its stages wait for what.
-fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> PipelineStatus {
-    let description = describe_pipeline(state, pipeline, feature_level);
+fn status(state: &RouterState, pipeline: &PipelineState) -> PipelineStatus {
+    let description = describe_pipeline(state, pipeline);
 
     let mut stage_statuses = BTreeMap::<String, StageStatus>::new();
     for stage in description.stages {
@@ -275,7 +275,7 @@ impl RouterAdmin for Pipelines {
         let found = pipeline.map(|pipeline| GetPipelineResponse {
             found: true,
             config: Some(config(pipeline)),
-            status: Some(status(&state.view, pipeline, self.calls.node.committed_level())),
+            status: Some(status(&state.view, pipeline)),
         });
         Ok(Response::new(found.unwrap_or_default()))
     }

@@ -139,15 +139,12 @@ impl ServiceRegistry for Registry {
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
         let command = if is_any_registration(&service_id, &registration_id) {
-            Some(RouterCommand::DeregisterService { service_id })
-        } else if self.calls.level2(deadline).await? {
-            Some(RouterCommand::EndRegistration { service_id, registration_id })
+            RouterCommand::DeregisterService { service_id }
         } else {
-            let state = self.calls.read(&request).await?;
-            let is_current = state.view.has_registration(&service_id, &registration_id);
-            is_current.then_some(RouterCommand::DeregisterService { service_id })
+            self.calls.await_level2(deadline).await?;
+            RouterCommand::EndRegistration { service_id, registration_id }
         };
-        self.calls.propose_audited(&origin, command, deadline).await?.map_err(|rejection| refused(&rejection))?;
+        self.calls.propose_audited(&origin, [command], deadline).await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(DeregisterResponse { success: true, pending_records: 0 }))
     }
 
@@ -199,19 +196,16 @@ impl ServiceRegistry for Registry {
         let group_id = request.group_id.clone();
         let stage_id = request.stage_id;
 
-        let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
-        let command = if is_level2 {
-            RouterCommand::EnterGroup { service_id, group_id, stage_id }
-        } else {
-            RouterCommand::JoinGroup { service_id, group_id, stage_id }
-        };
-
+        if !self.calls.level3(deadline).await? {
+            self.calls.await_level2(deadline).await?;
+        }
+        let command = RouterCommand::EnterGroup { service_id, group_id, stage_id };
         let joined = self.calls.apply(command, deadline).await?;
         let CommandOutput::GroupJoined { generation, partitions, .. } = joined else {
             return Err(Status::internal("a join was answered like another command"));
         };
 
-        let (generation, assigned_partitions) = if self.assign_partitions && is_level2 {
+        let (generation, assigned_partitions) = if self.assign_partitions {
             let service = &request.service_id;
             let group = &request.group_id;
             let assigned = assigned(&self.calls.node, service, group, generation);

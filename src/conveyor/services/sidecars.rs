@@ -73,7 +73,7 @@ impl Sidecars {
     /// Has the state keep the records of the highest feature level that the cluster has reached.
     async fn use_levels(&self, deadline: Deadline) -> Result<(), Status> {
         if !self.calls.level3(deadline).await? {
-            self.calls.level2(deadline).await?;
+            self.calls.uses_level(2, deadline).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::handle::intake::Encoded;
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::{self, decode_proposed};
-use crate::node::untyped::info::EncodeResponse;
+use crate::node::untyped::response::AnyResponse;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, InSession};
 use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
@@ -57,7 +57,7 @@ pub(super) enum Refusal {
 #[derive(Clone)]
 pub(crate) struct Handlers {
     accept: fn(&Self, &AnyNode, ClientCommand<'_>) -> Result<Encoded, Refusal>,
-    pub(super) encode_response: EncodeResponse,
+    pub(super) encode_response: fn(&AnyResponse) -> Option<Vec<u8>>,
     pub(super) answer: Arc<Answer>,
     pub(super) shares_views: bool,
     pub(crate) open_watch: OpenWatch,

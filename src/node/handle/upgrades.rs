@@ -101,8 +101,6 @@ impl<S> RaftNode<S> {
         let answer = self.query(leader, UNPROVEN_QUERY, SPREAD);
         match timeout_at(end.min(Instant::now() + SPREAD), answer).await.ok()?.ok()?.ok()? {
             ForwardOutcome::Applied { response, .. } => Some(String::from_utf8_lossy(&response).into()),
-            // The leader's release does not know the query.
-            ForwardOutcome::Invalid { .. } => Some(String::new()),
             _ => None,
         }
     }

@@ -13,7 +13,7 @@ use crate::types::{Micros, NodeId, Timeouts};
 use crate::wal::{LogStorage, Medium};
 use crate::wire::query::ROOM_QUERY;
 
-/// The answers. Before 0.1.5, a node that is unfit to lead answers that it has no room.
+/// The answers.
 pub(crate) const NO_ROOM: &[u8] = &[0];
 pub(super) const HAS_ROOM: &[u8] = &[1];
 const UNFIT_TO_LEAD: &[u8] = &[2];

@@ -21,7 +21,6 @@ use crate::error::ProposeError;
 use crate::network::{ForwardOutcome, ForwardReply};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::proposal::short_bytes::copy_if_short;
-use crate::node::untyped::info::EncodeResponse;
 use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
@@ -65,7 +64,7 @@ pub(crate) enum Reply {
     /// The proposal is one of a pipeline.
     Pipeline(PipelineReply),
     /// Another node forwarded the proposal; the function encodes the response for it.
-    Peer(ForwardReply, EncodeResponse),
+    Peer(ForwardReply, fn(&AnyResponse) -> Vec<u8>),
     /// No caller waits; this takes the response.
     Callback(Box<dyn FnOnce(AnyResponse) + Send>),
 }
@@ -177,20 +176,13 @@ fn unknown(id: LogId) -> ProposeError {
     ProposeError::Unknown { index: id.index, term: id.term }
 }
 
-fn forward_outcome(id: LogId, outcome: Outcome, encode: EncodeResponse) -> ForwardOutcome {
+fn forward_outcome(id: LogId, outcome: Outcome, encode: fn(&AnyResponse) -> Vec<u8>) -> ForwardOutcome {
     let response = match outcome {
-        Ok(Some(response)) => encode(&response),
-        Ok(None) => Some(Vec::new()),
+        Ok(response) => response.map_or_else(Vec::new, |response| encode(&response)),
         Err(error) => return error.into(),
     };
-    match response {
-        Some(response) => ForwardOutcome::Applied {
-            index: id.index,
-            term: id.term,
-            response: copy_if_short(&response).unwrap_or_else(|| response.into()),
-        },
-        None => ForwardOutcome::AnswerNotKept,
-    }
+    let response = copy_if_short(&response).unwrap_or_else(|| response.into());
+    ForwardOutcome::Applied { index: id.index, term: id.term, response }
 }
 
 /// The appended proposals in the order of the log. The driver adds and expires them, the applier answers them.

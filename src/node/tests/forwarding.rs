@@ -47,7 +47,7 @@ impl Drivers {
     pub(super) fn hand_in(&self, to: NodeId, kind: EntryKind, payload: Bytes) -> oneshot::Receiver<Forwarded> {
         let (told, answer) = oneshot::channel();
         let forward = Forward {
-            term: 1,
+            term: 0,
             kind,
             payload,
             patience: std::time::Duration::from_secs(5),

@@ -1,7 +1,5 @@
 //! The constants and the static functions of a state machine.
 
-use std::panic::catch_unwind;
-
 use super::response::AnyResponse;
 use crate::config::limits;
 use crate::core::{FEATURES, LARGE_COMMANDS_LEVEL, Unsupported, Versions};
@@ -9,9 +7,6 @@ use crate::node::panics::guarded;
 use crate::node::proposal::envelope::decode_proposed;
 use crate::node::versions::needed_by;
 use crate::state_machine::{CommandError, ResponseKind, StateMachine};
-
-/// Encodes a response, if it has an encoding.
-pub(crate) type EncodeResponse = fn(&AnyResponse) -> Option<Vec<u8>>;
 
 /// What is known of a state machine without an instance. [`StateMachine`] describes the items of the same names.
 #[derive(Debug)]
@@ -28,8 +23,7 @@ pub(crate) struct MachineInfo {
     /// Decodes a command that is not in the log yet, and returns the version that it needs.
     pub(crate) needed_version: fn(&[u8]) -> Result<u16, CommandError>,
     pub(crate) response_kind: fn(&AnyResponse) -> ResponseKind,
-    pub(crate) compact_response: EncodeResponse,
-    pub(crate) response_to_earlier_release: EncodeResponse,
+    pub(crate) response_to_peer: fn(&AnyResponse) -> Vec<u8>,
     pub(crate) response_from_peer: fn(&[u8]) -> Option<AnyResponse>,
 }
 
@@ -56,8 +50,7 @@ impl MachineInfo {
                 leases: S::LEASES,
                 needed_version: needed_version::<S>,
                 response_kind: |response| S::response_kind(response.typed()),
-                compact_response: compact_response::<S>,
-                response_to_earlier_release: response_to_earlier_release::<S>,
+                response_to_peer: response_to_peer::<S>,
                 response_from_peer: |bytes| S::response_from_peer(bytes).map(AnyResponse::new),
             }
         }
@@ -95,20 +88,7 @@ fn needed_version<S: StateMachine>(command: &[u8]) -> Result<u16, CommandError> 
 }
 
 /// A response that has no encoding, or fits no frame, is sent as no bytes.
-fn compact_response<S: StateMachine>(response: &AnyResponse) -> Option<Vec<u8>> {
-    let encode = || S::compact_response(response.typed());
-    let encoded = guarded("response_to_peer", encode).unwrap_or(None);
-    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
-    Some(sent.unwrap_or_default())
-}
-
-/// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
-fn response_to_earlier_release<S: StateMachine>(response: &AnyResponse) -> Option<Vec<u8>> {
-    let encode = || S::response_to_peer(response.typed());
-    let encoded = guarded("response_to_peer", encode).unwrap_or(None);
-    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
-    sent.or_else(|| {
-        let decoded = catch_unwind(|| S::response_from_peer(&[]));
-        matches!(decoded, Ok(None)).then(Vec::new)
-    })
+fn response_to_peer<S: StateMachine>(response: &AnyResponse) -> Vec<u8> {
+    let encoded = guarded("response_to_peer", || S::response_to_peer(response.typed())).unwrap_or(None);
+    encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY).unwrap_or_default()
 }

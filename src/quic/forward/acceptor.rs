@@ -1,8 +1,7 @@
 //! Proposals that peers forward to this node, and the answers to them.
 //!
 //! No request shows how large its response will be, and a peer may read slowly. So responses beyond a budget are left
-//! out of their answers, and the peer takes those of its own state machine. An earlier release cannot do that, and is
-//! limited to few proposals at a time instead.
+//! out of their answers, and the peer takes those of its own state machine.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -14,8 +13,8 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 
 use crate::concurrency::lock;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, NetworkEvent, TAKES_OWN_RESPONSE, is_question};
-use crate::quic::limits::{FORWARD_BYTES, FORWARDS, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, NetworkEvent, is_question};
+use crate::quic::limits::{FORWARD_BYTES, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use crate::quic::link::Link;
 use crate::quic::link::send_queue::splice;
 use crate::quic::link::stream::{End, READ_CHUNKS, read_some, write_all};
@@ -27,14 +26,13 @@ use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, K
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Traffic {
     Proposals,
-    OfEarlierRelease,
     Queries,
     Responses,
 }
 
 /// A count and bytes for each [`Traffic`].
 #[derive(Clone, Copy, Default)]
-struct Usage([(usize, usize); 4]);
+struct Usage([(usize, usize); 3]);
 
 impl Usage {
     fn add(&mut self, traffic: Traffic, len: usize) {
@@ -47,7 +45,6 @@ impl Usage {
     fn try_add(&mut self, traffic: Traffic, len: usize) -> bool {
         let (most, most_bytes) = match traffic {
             Traffic::Proposals => (FORWARDS_IN_FLIGHT, FORWARD_BYTES),
-            Traffic::OfEarlierRelease => (FORWARDS, FORWARD_BYTES),
             Traffic::Queries => (QUESTIONS, FORWARD_BYTES),
             Traffic::Responses => (FORWARDS_IN_FLIGHT, RESPONSE_BYTES),
         };
@@ -133,9 +130,7 @@ pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, 
     });
 
     let in_use = &shared.in_use;
-    in_use.declare_budget("proposals that peers passed on", &answers, |answers| {
-        answers.held(Traffic::Proposals) + answers.held(Traffic::OfEarlierRelease)
-    });
+    in_use.declare_budget("proposals that peers passed on", &answers, |answers| answers.held(Traffic::Proposals));
     in_use.declare_budget("questions of peers", &answers, |answers| answers.held(Traffic::Queries));
     in_use.declare_budget("responses that peers have not read", &answers, |answers| answers.held(Traffic::Responses));
 
@@ -204,11 +199,7 @@ fn admit(
 ) -> bool {
     let usage = &mut lock(&answers.state).usage;
     while let Some((request, payload)) = requests.pop_front() {
-        let traffic = match request.term {
-            _ if is_question(request.kind, &payload) => Traffic::Queries,
-            TAKES_OWN_RESPONSE => Traffic::Proposals,
-            _ => Traffic::OfEarlierRelease,
-        };
+        let traffic = if is_question(request.kind, &payload) { Traffic::Queries } else { Traffic::Proposals };
         if !usage.try_add(traffic, payload.len()) {
             requests.push_front((request, payload));
             return false;
@@ -270,13 +261,7 @@ mod tests {
         // The second and the fourth do not fit beside those before them. The small ones behind them would.
         let lengths = [FORWARD_BYTES - 9, 10, 1, FORWARD_BYTES - 5, 2, 3];
         let mut requests = VecDeque::from_iter((0..).zip(lengths).map(|(id, len)| {
-            let request = ForwardRequest {
-                term: TAKES_OWN_RESPONSE,
-                id,
-                kind: EntryKind::Command,
-                deadline_ms: 1000,
-                sequenced: None,
-            };
+            let request = ForwardRequest { term: 0, id, kind: EntryKind::Command, deadline_ms: 1000, sequenced: None };
             (request, Bytes::from(vec![1; len]))
         }));
 

@@ -2,7 +2,6 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::network::TAKES_OWN_RESPONSE;
 use crate::quic::limits::COPY_BELOW;
 use crate::quic::link::send_queue::splice;
 use crate::types::EntryKind;
@@ -36,7 +35,7 @@ impl Burst {
     /// Adds the request with the next number. A large payload gets a frame of its own, which needs no copy.
     pub(crate) fn add(&mut self, request: &ForwardRequest, payload: &Bytes) {
         if let Some(batch) = &mut self.batch
-            && (request.kind, request.term) == (EntryKind::Command, TAKES_OWN_RESPONSE)
+            && (request.kind, request.term) == (EntryKind::Command, 0)
             && payload.len() < COPY_BELOW
         {
             if batch.push(request, payload) >= BATCH_BYTES {

@@ -354,8 +354,7 @@ async fn an_upload_is_repeated_only_after_failures_that_may_pass() {
     ] {
         let (file, upload) = upload(&nodes);
         let (ended, ()) = join!(upload, async {
-            let older = Status::unimplemented("an older release");
-            nodes.call("GetUpload").await.fail(older);
+            nodes.call("GetUpload").await.send(&());
             let mut call = nodes.call("UploadSnapshot").await;
             while !call.read::<proto::SnapshotChunk>().await.is_last {}
             call.fail(status.clone());

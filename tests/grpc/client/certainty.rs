@@ -98,12 +98,12 @@ async fn the_refusal_of_a_proxys_request_for_its_error_page_says_nothing_of_a_co
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
     let (result, ()) = join!(client.propose_bytes([1]), async {
-        nodes.call("Propose").await.fail(error_page());
+        nodes.call("Submit").await.fail(error_page());
     });
     assert!(matches!(result, Err(ClientError::Unknown { .. })), "{result:?}");
     let (result, ()) = join!(client.propose_bytes([1]), async {
         let applied = MachineProposeResponse::default();
-        nodes.call("Propose").await.send(&applied);
+        nodes.call("Submit").await.send(&applied);
     });
     result.expect("applied");
 }

@@ -11,7 +11,7 @@ use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse, MachineReadResponse,
+    CallOutcome, CallOutcomes, Certainty, MachineProposeResponse, MachineReadResponse, MachineSubmitRequest,
     OpenSessionResponse, ReadItems, StatusRequest, SubmitItems,
 };
 use h2::Reason;
@@ -112,7 +112,7 @@ impl Proxied {
 
     async fn assert_sent_again(&mut self, command: Commands) {
         let applied = MachineProposeResponse::default();
-        self.node.call("Propose").await.send(&applied);
+        self.node.call("Submit").await.send(&applied);
         command.join_all().await.remove(0).expect("applied");
     }
 
@@ -127,7 +127,7 @@ impl Proxied {
     async fn apply_command(&mut self) -> usize {
         let command = self.client.clone();
         let command = tokio::spawn(async move { command.propose_bytes([1]).await });
-        let mut call = self.node.call("Propose").await;
+        let mut call = self.node.call("Submit").await;
         call.send(&MachineProposeResponse::default());
         let connections = call.connections;
         drop(call);
@@ -217,7 +217,7 @@ async fn commands_without_a_session_are_unary_and_leave_room_for_a_read() {
     let commands = proxied.begin_commands(100);
     let mut open = Vec::new();
     for _ in 0..14 {
-        open.push(proxied.node.call("Propose").await);
+        open.push(proxied.node.call("Submit").await);
     }
     proxied.node.assert_quiet(MOMENT).await;
     let query = proxied.begin_query();
@@ -227,7 +227,7 @@ async fn commands_without_a_session_are_unary_and_leave_room_for_a_read() {
 
     let applied = MachineProposeResponse::default();
     open.pop().expect("a command").send(&applied);
-    open.push(proxied.node.call("Propose").await);
+    open.push(proxied.node.call("Submit").await);
     let results = commands.join_all().await;
     let errors = results.iter().filter_map(|result| result.as_ref().err());
     let certainties: Vec<_> = errors.map(ClientError::certainty).collect();
@@ -243,7 +243,7 @@ async fn late_calls_cost_the_connection_unless_the_node_has_lowered_its_limit() 
         proxied.limit_calls(100).await;
         proxied.limit_calls(limit).await;
         let command = proxied.begin_commands(1);
-        let _late_command = proxied.node.call("Propose").await;
+        let _late_command = proxied.node.call("Submit").await;
         let query = proxied.begin_query();
         let _late_query = proxied.node.call("Read").await;
         let (command, query) = join!(command.join_all(), query);
@@ -276,9 +276,9 @@ async fn a_node_that_falls_silent_under_a_lowered_limit_is_left_by_the_commands_
     proxied.limit_calls(100).await;
     proxied.limit_calls(1).await;
     let _commands = proxied.begin_commands(2);
-    let first = proxied.node.call("Propose").await;
+    let first = proxied.node.call("Submit").await;
     proxied.node.freeze_connections_of(&first);
-    let second = proxied.node.call("Propose").await;
+    let second = proxied.node.call("Submit").await;
     assert!(second.connections > 1);
 }
 
@@ -303,8 +303,8 @@ async fn concurrent_commands_keep_their_order_after_a_rest() {
     }
     let mut calls = Vec::new();
     for byte in 0..4 {
-        let mut call = proxied.node.call("Propose").await;
-        let request: MachineProposeRequest = call.read().await;
+        let mut call = proxied.node.call("Submit").await;
+        let request: MachineSubmitRequest = call.read().await;
         assert_eq!(request.command, [byte]);
         calls.push(call);
     }
@@ -331,7 +331,7 @@ async fn a_command_is_not_sent_on_a_connection_that_was_closed_while_the_runtime
     proxied.close_connection();
     let answering = async {
         let applied = MachineProposeResponse::default();
-        proxied.node.call("Propose").await.send(&applied);
+        proxied.node.call("Submit").await.send(&applied);
     };
     let (result, ()) = join!(proxied.client.propose_bytes([1]), answering);
     result.expect("applied");
@@ -341,7 +341,7 @@ async fn a_command_is_not_sent_on_a_connection_that_was_closed_while_the_runtime
 async fn a_command_that_was_cancelled_after_it_was_sent_is_not_repeated() {
     let mut proxied = Proxied::start().await;
     let command = proxied.begin_commands(1);
-    let call = proxied.node.call("Propose").await;
+    let call = proxied.node.call("Submit").await;
     proxied.go_away().await;
     call.fail(Status::cancelled("operation was canceled"));
     proxied.assert_unknown(command).await;
@@ -380,9 +380,9 @@ async fn only_a_command_above_the_last_stream_of_a_goaway_is_sent_again() {
     for reason in [Reason::NO_ERROR, Reason::INTERNAL_ERROR, Reason::REFUSED_STREAM] {
         let mut proxied = Proxied::start().await;
         let lower = proxied.begin_commands(1);
-        let _processed = proxied.node.call("Propose").await;
+        let _processed = proxied.node.call("Submit").await;
         let higher = proxied.begin_commands(1);
-        let _ignored = proxied.node.call("Propose").await;
+        let _ignored = proxied.node.call("Submit").await;
         proxied.go_away_after(3, reason).await;
         proxied.assert_sent_again(higher).await;
         proxied.close_connection();
@@ -395,7 +395,7 @@ async fn a_reset_command_is_not_sent_again_even_if_its_stream_was_refused() {
     for reason in [Reason::REFUSED_STREAM, Reason::NO_ERROR, Reason::CANCEL] {
         let mut proxied = Proxied::start().await;
         let command = proxied.begin_commands(1);
-        let _call = proxied.node.call("Propose").await;
+        let _call = proxied.node.call("Submit").await;
         proxied.reset(3, reason).await;
         proxied.assert_unknown(command).await;
     }
@@ -408,7 +408,7 @@ async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
     {
         let mut proxied = Proxied::start().await;
         let command = proxied.begin_commands(1);
-        let _call = proxied.node.call("Propose").await;
+        let _call = proxied.node.call("Submit").await;
         proxied.empty_page(3, page).await;
         let error = command.join_all().await.remove(0).expect_err("failed");
         assert!(matches!(&error, ClientError::Refused(status) if status.code() == code), "{error}");
@@ -417,7 +417,7 @@ async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_page_of_a_proxy_does_not_pass_for_an_older_node() {
+async fn after_the_page_404_of_a_proxy_a_command_of_a_session_is_sent_again_and_stays_unknown() {
     for is_batch in [false, true] {
         let mut proxied = Proxied::start().await;
         let (session, ()) = join!(proxied.client.open_session(), async {
@@ -435,11 +435,7 @@ async fn an_empty_page_of_a_proxy_does_not_pass_for_an_older_node() {
         let (result, ()) = join!(sending, async {
             let _call = proxied.node.call("Submit").await;
             proxied.empty_page(5, b"404").await;
-            if is_batch {
-                let single = proxied.node.call("Submit").await;
-                assert_eq!(single.path, "/conveyor.raft.v1.MachineCommands/Submit");
-                single.fail(Status::permission_denied("no"));
-            }
+            proxied.node.call("Submit").await.fail(Status::permission_denied("no"));
             proxied.node.assert_quiet(10 * MOMENT).await;
         });
         assert_eq!(result.expect_err("failed").certainty(), Certainty::Unknown);
@@ -451,7 +447,7 @@ async fn a_refusal_does_not_count_once_the_response_has_begun() {
     for kind in [GOAWAY, RST_STREAM] {
         let mut proxied = Proxied::start().await;
         let command = proxied.begin_commands(1);
-        let mut call = proxied.node.call("Propose").await;
+        let mut call = proxied.node.call("Submit").await;
         call.accept();
         sleep(MOMENT).await;
         match kind {
@@ -466,7 +462,7 @@ async fn a_refusal_does_not_count_once_the_response_has_begun() {
 async fn a_goaway_of_the_client_itself_leaves_its_commands_unknown() {
     let mut proxied = Proxied::start().await;
     let command = proxied.begin_commands(1);
-    let _call = proxied.node.call("Propose").await;
+    let _call = proxied.node.call("Submit").await;
     // Stream 0 cannot be reset, so the client ends the connection.
     proxied.reset(0, Reason::REFUSED_STREAM).await;
     proxied.assert_unknown(command).await;
@@ -507,7 +503,7 @@ async fn queue_behind_slow_commands(proxied: &mut Proxied) -> (Commands, Vec<Cal
     let command = proxied.begin_commands(1);
     let mut open = Vec::new();
     for count in 1..=15 {
-        open.push(proxied.node.call("Propose").await);
+        open.push(proxied.node.call("Submit").await);
         if count == 5 || count == 10 {
             sleep(10 * MOMENT).await;
             for mut call in open.drain(..) {
@@ -526,6 +522,7 @@ async fn commands_without_a_slot_take_a_stream_after_half_of_their_deadline() {
         let (command, _open) = queue_behind_slow_commands(&mut proxied).await;
         proxied.node.assert_quiet(4 * MOMENT).await;
         let mut stream = proxied.node.call("Submit").await;
+        assert_eq!(stream.path, "/conveyor.raft.v1.MachineStreams/Submit");
         stream.accept_with_founding();
         let outcome = CallOutcome { id: stream.read::<SubmitItems>().await.items[0].id, ..Default::default() };
         if is_cut {
@@ -556,7 +553,7 @@ async fn commands_without_a_slot_keep_waiting_while_the_node_stalls() {
     let _commands = proxied.begin_commands(10);
     let mut open = Vec::new();
     for _ in 0..5 {
-        open.push(proxied.node.call("Propose").await);
+        open.push(proxied.node.call("Submit").await);
     }
     proxied.node.assert_quiet(45 * MOMENT).await;
 }
@@ -579,7 +576,8 @@ async fn commands_whose_slots_come_in_time_take_no_stream() {
     proxied.limit_calls(6).await;
     let commands = proxied.begin_commands(60);
     for _ in 0..60 {
-        let mut call = proxied.node.call("Propose").await;
+        let mut call = proxied.node.call("Submit").await;
+        assert_eq!(call.path, "/conveyor.raft.v1.MachineCommands/Submit");
         sleep(Duration::from_millis(60)).await;
         call.send(&MachineProposeResponse::default());
     }

@@ -198,7 +198,7 @@ async fn no_command_is_sent_to_a_node_that_only_accepts_connections() {
     let client = nodes.client();
     nodes.freeze(0, true);
     let (answer, ()) = join!(client.propose_bytes([1]), async {
-        nodes.call("Propose").await.send(&());
+        nodes.call("Submit").await.send(&());
     });
     answer.expect("applied");
 }

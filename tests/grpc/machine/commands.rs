@@ -9,7 +9,7 @@ use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Ro
 use conveyor_raft::proto::machine_commands_client::MachineCommandsClient;
 use conveyor_raft::proto::{
     Certainty, CloseSessionRequest, InSession, KeepAliveRequest, MachineProposeResponse, MachineSubmitRequest,
-    OpenSessionRequest, StatusResponse, UpgradeStatus,
+    OpenSessionRequest,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
@@ -133,12 +133,8 @@ async fn calls_need_a_writer_and_valid_numbers() {
     }
 }
 
-fn older() -> Status {
-    Status::unimplemented("an older release")
-}
-
 #[tokio::test(start_paused = true)]
-async fn a_lost_command_keeps_its_number_and_goes_around_a_node_without_sessions() {
+async fn a_lost_command_keeps_its_number() {
     let mut nodes = Scripted::start(2);
     let client = nodes.client();
     let session = session(&mut nodes, &client).await;
@@ -146,11 +142,9 @@ async fn a_lost_command_keeps_its_number_and_goes_around_a_node_without_sessions
         let mut call = nodes.call("Submit").await;
         let first: MachineSubmitRequest = call.read().await;
         call.cut();
-        nodes.call("Submit").await.fail(older());
         let mut call = nodes.call("Submit").await;
         let again: MachineSubmitRequest = call.read().await;
         assert!(first.session.is_some() && first.session == again.session);
-        assert_eq!((first.forward, again.forward), (false, true));
         let (response, index) = (Some(vec![7]), 9);
         call.send(&MachineProposeResponse { response, index });
     });
@@ -159,7 +153,7 @@ async fn a_lost_command_keeps_its_number_and_goes_around_a_node_without_sessions
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_outcome_stays_unknown_where_no_node_has_sessions() {
+async fn an_unknown_outcome_stays_unknown_after_a_refusal() {
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
     let session = session(&mut nodes, &client).await;
@@ -171,28 +165,9 @@ async fn an_unknown_outcome_stays_unknown_where_no_node_has_sessions() {
             if is_lost {
                 nodes.call("Submit").await.cut();
             }
-            nodes.call("Submit").await.fail(older());
+            nodes.call("Submit").await.fail(Status::unimplemented(""));
         });
         assert_eq!(outcome.expect_err("refused").certainty(), certainty);
     }
-    nodes.assert_quiet(Duration::from_secs(1)).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_client_checks_the_version_for_an_older_node_and_sends_it_a_command_once() {
-    let mut nodes = Scripted::start(1);
-    let client = nodes.client();
-    let report = async |nodes: &mut Scripted, machine_version| {
-        nodes.call("Submit").await.fail(older());
-        let upgrade = Some(UpgradeStatus { machine_version, ..Default::default() });
-        let status = StatusResponse { node_id: 1, leader_id: 1, upgrade, ..Default::default() };
-        nodes.call("Status").await.send(&status);
-    };
-    assert_too_early(join!(client.propose_to::<New>(&2), report(&mut nodes, 1)).0);
-    let (lost, ()) = join!(client.propose_to::<New>(&2), async {
-        report(&mut nodes, 2).await;
-        nodes.call("Propose").await.cut();
-    });
-    assert_eq!(lost.expect_err("lost").certainty(), Certainty::Unknown);
     nodes.assert_quiet(Duration::from_secs(1)).await;
 }

@@ -67,12 +67,8 @@ impl RouterResponse {
         Some(bytes)
     }
 
-    /// Decodes what [`to_peer`](Self::to_peer) returned, or the JSON that a leader of an earlier release sends.
+    /// Decodes what [`to_peer`](Self::to_peer) returned.
     pub(crate) fn from_peer(bytes: &[u8]) -> Option<Self> {
-        if bytes.starts_with(b"{") {
-            return serde_json::from_slice(bytes).ok();
-        }
-
         let message = PeerResponse::decode(bytes).ok()?;
         let outcome = match (message.answer, message.unchanged) {
             (Some(answer), false) => Outcome::Applied(output(message.output, answer)?),
@@ -214,7 +210,7 @@ mod tests {
 
     /// The router's model sends all kinds of responses through the codec.
     #[test]
-    fn a_response_has_these_bytes_and_the_json_of_an_earlier_release_is_read() {
+    fn a_response_has_these_bytes() {
         let response = RouterResponse {
             index: 9,
             term: 2,
@@ -224,12 +220,7 @@ mod tests {
         };
         let bytes = [8, 9, 16, 2, 24, 5, 48, 8, 58, 2, 56, 7];
         assert_eq!(response.to_peer().as_deref(), Some(&bytes[..]));
-
-        let json = br#"{"index":9,"term":2,"time_ms":5,"duplicate":false,
-            "outcome":{"Applied":{"Offset":{"current":7}}}}"#;
-        for sent in [&bytes[..], json] {
-            assert_eq!(RouterResponse::from_peer(sent), Some(response.clone()));
-        }
+        assert_eq!(RouterResponse::from_peer(&bytes), Some(response));
 
         let newer = [8, 9, 48, 99, 58, 0];
         for unread in [&newer[..], &bytes[..11], &[]] {

@@ -446,7 +446,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let made = self.create_requested(request.get_ref(), deadline::asked(&request));
         let made = made.await.inspect(|made| audit.set_object(made.id.as_str()));
         let made = audit.end(made)?;
-        // Earlier releases confirm no backup, which a client can tell by the absence of this header.
+        // Without this header, `backup create` of 0.1.13 warns that the node confirms no backups.
         let confirmed = if made.id.is_unconfirmed() { "false" } else { "true" };
         let mut response = Response::new(metadata(made));
         response.metadata_mut().insert("conveyor-raft-confirmed", MetadataValue::from_static(confirmed));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::ordering_labels::Labels;
 use crate::error::ProposeError;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, TAKES_OWN_RESPONSE, Unsent};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, Unsent};
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::health::room_answer;
@@ -109,7 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return forward.reply.answer(Ok(answer));
         }
 
-        let Forward { term, kind, payload, patience: timeout, reply, line, .. } = forward;
+        let Forward { kind, payload, patience: timeout, reply, line, .. } = forward;
         let label = line.and_then(|at| Label::of(at.number));
         let position = match line.filter(|at| !Label::is_single(at.number)) {
             Some(at) => match self.proposals.peer_streams.enter(from.node, at) {
@@ -121,10 +121,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
-        let reply = match term {
-            TAKES_OWN_RESPONSE => Reply::Peer(reply, self.context.machine.compact_response),
-            _ => Reply::Peer(reply, self.context.machine.response_to_earlier_release),
-        };
+        let reply = Reply::Peer(reply, self.context.machine.response_to_peer);
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
         proposal.proposer = Proposer::Peer(from.node, label);
@@ -179,7 +176,7 @@ fn add_forward(
     let forward = Forward {
         line,
         waits: true,
-        term: TAKES_OWN_RESPONSE,
+        term: 0,
         kind: proposal.kind,
         payload: std::mem::take(&mut proposal.payload),
         patience: Duration::from_micros(left),

@@ -226,11 +226,10 @@ fn remembered(response: &RouterResponse) -> Check {
     let bytes = RouterStateMachine::encode_response(response).ok_or("an answer that is not kept")?;
     let again = RouterResponse { duplicate: true, ..response.clone() };
     same("the answer as it is kept", RouterStateMachine::decode_response(&bytes), Some(again))?;
-    if let Some(bytes) = RouterStateMachine::compact_response(response) {
-        let read = RouterStateMachine::response_from_peer(&bytes);
-        same("the compact answer", read.as_ref(), Some(response))?;
-    }
-    let bytes = RouterStateMachine::response_to_peer(response).ok_or("an answer that is not sent")?;
+    // The follower then takes its own.
+    let Some(bytes) = RouterStateMachine::response_to_peer(response) else {
+        return Ok(());
+    };
     same("the answer to a peer", RouterStateMachine::response_from_peer(&bytes).as_ref(), Some(response))
 }
 
