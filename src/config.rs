@@ -353,10 +353,10 @@ impl Cluster {
 pub mod limits {
     /// Proposals that a transport holds for one peer before it refuses those that do not wait for room. A node's own
     /// always wait.
-    pub const MAX_FORWARDS: usize = 256;
+    pub(crate) const MAX_FORWARDS: usize = 256;
     /// Payload bytes in flight that one node forwards to the leader, and that a leader accepts from one node. A single
     /// proposal may be larger.
-    pub const MAX_FORWARD_BYTES: usize = 4 << 20;
+    pub(crate) const MAX_FORWARD_BYTES: usize = 4 << 20;
     /// The number of those proposals, since each takes memory besides its payload. Pipelines wait at the same number.
     pub(crate) const MAX_FORWARDS_IN_FLIGHT: usize = MAX_FORWARD_BYTES / 256;
     /// Bytes of responses that a leader holds for one follower until they are sent, and that a follower holds until it
@@ -379,43 +379,43 @@ pub mod limits {
     /// Largest entry payload, bytes: a command and its envelope.
     pub const MAX_ENTRY: usize = MAX_COMMAND + (64 << 10);
     /// Largest encoded configuration, bytes, also during a joint change.
-    pub const MAX_CONFIGURATION: usize = crate::types::MAX_CONFIGURATION;
+    pub(crate) const MAX_CONFIGURATION: usize = crate::types::MAX_CONFIGURATION;
     /// Largest body of a peer frame, bytes.
     pub const MAX_FRAME_BODY: usize = 3 << 20;
     /// Largest body this node sends; one entry may exceed it.
-    pub const MAX_APPEND: usize = 1 << 20;
+    pub(crate) const MAX_APPEND: usize = 1 << 20;
     /// Most entries in a peer frame.
-    pub const MAX_FRAME_ENTRIES: u32 = 16_384;
+    pub(crate) const MAX_FRAME_ENTRIES: u32 = 16_384;
     /// Bytes of appends in flight to one peer.
     pub const MAX_INFLIGHT: usize = 4 << 20;
     /// Appends in flight to one peer.
-    pub const MAX_INFLIGHT_APPENDS: usize = 64;
+    pub(crate) const MAX_INFLIGHT_APPENDS: usize = 64;
     /// Bytes of proposals appended and not yet committed; more are refused as overload.
-    pub const MAX_UNCOMMITTED: usize = 64 << 20;
+    pub(crate) const MAX_UNCOMMITTED: usize = 64 << 20;
     /// Largest chunk of a snapshot in a peer frame, bytes.
     pub const MAX_SNAPSHOT_CHUNK: usize = 256 << 10;
     /// Open client sessions; more are refused. Like the next four limits, it is a rule of the replicated state
     /// and must be equal on all nodes.
     pub const MAX_SESSIONS: usize = 100_000;
     /// How far a command's sequence number may be above the lowest one that the client still waits for.
-    pub const SESSION_WINDOW: u64 = 256;
+    pub(crate) const SESSION_WINDOW: u64 = 256;
     /// Bytes of responses kept for one session.
-    pub const SESSION_ANSWER_BYTES: usize = 16 << 10;
+    pub(crate) const SESSION_ANSWER_BYTES: usize = 16 << 10;
     /// A session expires after this idle time, in microseconds of log time with a leader.
     // Unit tests wait it out, heartbeat by heartbeat.
     pub const SESSION_IDLE_US: u64 = if cfg!(test) { 1 } else { 10 } * 60 * 1_000_000;
     /// Members compare state digests at every multiple of this index.
-    pub const DIGEST_EVERY: u64 = 65_536;
+    pub(crate) const DIGEST_EVERY: u64 = 65_536;
     /// Bytes of changes kept for watchers that resume.
-    pub const WATCH_HISTORY: usize = 64 << 20;
+    pub(crate) const WATCH_HISTORY: usize = 64 << 20;
     /// Bytes of changes queued for one watcher, which is ended beyond it.
-    pub const WATCH_BEHIND: usize = 4 << 20;
+    pub(crate) const WATCH_BEHIND: usize = 4 << 20;
     /// Prefixes per watcher.
-    pub const WATCH_PREFIXES: usize = 64;
+    pub(crate) const WATCH_PREFIXES: usize = 64;
     /// Longest prefix, bytes; also the longest key of the router's state.
-    pub const WATCH_PREFIX_BYTES: usize = 4096;
+    pub(crate) const WATCH_PREFIX_BYTES: usize = 4096;
     /// Proposals waiting to be appended; more are refused as overload.
-    pub const MAX_SUBMITTED: usize = 65_536;
+    pub(crate) const MAX_SUBMITTED: usize = 65_536;
     /// Threads for the connections to peers.
     pub(crate) const MAX_NETWORK_THREADS: usize = 32;
 

@@ -76,6 +76,8 @@
 //! One cluster has one log: the crate does not shard. It does not tolerate Byzantine faults, so every holder of a peer
 //! certificate is trusted to follow the protocol.
 //!
+//! Public items that this documentation hides serve the crate's own tests and programs, and may change in any release.
+//!
 //! # Features
 //!
 //! | Feature | Default | Adds |

@@ -4,9 +4,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::node::IN_MEMORY_FILE;
 use crate::node::footprint::STORE;
 use crate::node::start::founding::{RECOVERED, STRAY};
+use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::snapshot::{is_unfinished, last_of};
 use crate::wal::{HINT_FILE, LOCK_FILE, META_FILE, is_segment, segment_number};
 

@@ -1,7 +1,7 @@
 //! Backups: files that hold a state, and clusters that are restored from them.
 //!
-//! A [`BackupStore`] is a directory of backups. A file gets its name, a [`BackupId`], only after it was
-//! written, synced and read back. Calls here block; run them on a thread that may.
+//! The command `backup` and the service `Backup` make and restore them. A file gets its name, a [`BackupId`], only
+//! after it was written, synced and read back. Calls here block; run them on a thread that may.
 //!
 //! A backup holds the state and the id of its cluster, but no log, members or sessions. Restoring it
 //! creates a new cluster, so that two histories never meet.
@@ -31,21 +31,24 @@ pub use automatic::Automatic;
 pub(crate) use automatic::Series;
 pub use compression::{BackupLimits, Compression};
 pub use error::BackupError;
+#[doc(hidden)]
 pub use format::{BackupInfo, FORMAT_VERSION};
 pub use id::{BackupId, BackupIdError};
+#[doc(hidden)]
 pub use job::{CancelOnDrop, Job};
+#[doc(hidden)]
 pub use listing::{Damaged, Listed, Listing};
 pub use restore::{RestoreError, Waiting, restored_directory};
 #[cfg(feature = "server")]
 pub(crate) use store::newest_of;
+#[doc(hidden)]
 pub use store::{BackupReader, BackupStore};
 #[cfg(feature = "server")]
 pub(crate) use take_up::replace_blank;
 pub use take_up::take_up;
+#[doc(hidden)]
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]
 pub(crate) use verify::{UnreadableState, verify_file_into};
-pub use verify::{Verified, verify, verify_file};
-
 #[doc(hidden)]
-pub use crate::os::naming::{rename_new, sync_names};
+pub use verify::{Verified, verify, verify_file};

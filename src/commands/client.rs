@@ -13,7 +13,7 @@ use crate::client::settings::ClientSettings;
 use crate::client::{ClientError, ClientOptions};
 use crate::commands::identity::CompanyArgs;
 use crate::commands::output::{self, FormatArgs, note, say};
-use crate::grpc::{COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
+use crate::grpc::{ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_status::Answer;
 use crate::proto::{
@@ -112,15 +112,6 @@ impl Answered {
     pub(crate) fn at(endpoint: String) -> Self {
         Self { endpoint, channel: None }
     }
-}
-
-/// The status of a node, with what its message has no field for.
-#[derive(Serialize)]
-pub(crate) struct FullStatus {
-    #[serde(flatten)]
-    pub(crate) status: StatusResponse,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) copy_progress: Option<String>,
 }
 
 fn cluster_client(
@@ -425,17 +416,7 @@ impl Client {
     }
 
     pub(crate) async fn status(&self, node: Channel) -> Result<StatusResponse, Failure> {
-        Ok(self.full_status(node).await?.status)
-    }
-
-    pub(crate) async fn full_status(&self, node: Channel) -> Result<FullStatus, Failure> {
-        let request = self.request(StatusRequest {});
-        let response = ClusterClient::new(node).status(request).await.map_err(|status| unread(&status))?;
-        let progress = response.metadata().get(COPY_PROGRESS);
-        Ok(FullStatus {
-            copy_progress: progress.and_then(|header| header.to_str().ok().map(str::to_owned)),
-            status: response.into_inner(),
-        })
+        read(ClusterClient::new(node).status(self.request(StatusRequest {})).await)
     }
 
     /// Has a node ask all members for their status.

@@ -3,10 +3,9 @@
 use std::fmt::Write as _;
 
 use clap::Args;
-use futures_util::future::join_all;
 
 use crate::client::{ClientError, MemberStatus};
-use crate::commands::client::{Client, ClientArgs, FullStatus, unanswered};
+use crate::commands::client::{Client, ClientArgs, unanswered};
 use crate::commands::output::{self, count, note, say, table};
 use crate::commands::split;
 use crate::commands::upgrade::in_use;
@@ -45,8 +44,8 @@ pub(crate) async fn run(args: StatusArgs) -> Result<(), Failure> {
 }
 
 async fn of_endpoints(client: &Client, links: bool) -> Result<(), Failure> {
-    let ask = async |node| client.full_status(node).await;
-    let show = |endpoint: &str, status: &FullStatus| print(endpoint, status, links);
+    let ask = async |node| client.status(node).await;
+    let show = |endpoint: &str, status: &StatusResponse| print(endpoint, status, links);
     client.ask_each("status", ask, show).await
 }
 
@@ -63,18 +62,14 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         return of_endpoints(client, links).await;
     }
 
-    let progress = join_all(all.nodes.iter().map(|member| copy_progress(client, member))).await;
     if are_out_of_reach(&all.nodes) {
         relay(client, &mut all.nodes).await;
     }
 
     let mut silent = Vec::new();
-    for (member, copy_progress) in all.nodes.into_iter().zip(progress) {
+    for member in all.nodes {
         match member.status {
-            Ok(status) => {
-                let full = FullStatus { status: *status, copy_progress };
-                client.print(&full, |full| print(&member.endpoint, full, links))?
-            }
+            Ok(status) => client.print(&*status, |status| print(&member.endpoint, status, links))?,
             Err(why) => {
                 note!("{}: {why}", node_at(member.node_id, &member.endpoint));
                 silent.push(member.node_id.to_string());
@@ -88,16 +83,6 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         let silent = silent.join(", ");
         Err(Failure::new(format!("no status from node {silent}")).with(Exit::Unavailable))
     }
-}
-
-/// Asks a member that has answered at its own endpoint once more, since the library's result has no metadata.
-async fn copy_progress(client: &Client, member: &MemberStatus) -> Option<String> {
-    if member.status.is_err() || member.endpoint.is_empty() {
-        return None;
-    }
-    let channel = client.channel(&member.endpoint).await.ok()?;
-    let full = client.full_status(channel).await.ok()?;
-    full.copy_progress.filter(|_| full.status.node_id == member.node_id)
 }
 
 /// Whether no member answers at an address of its own. One that several members publish is a balancer's.
@@ -180,8 +165,7 @@ fn print_peer(peer: &PeerStatus, links: bool) {
     }
 }
 
-fn print(endpoint: &str, full: &FullStatus, links: bool) {
-    let status = &full.status;
+fn print(endpoint: &str, status: &StatusResponse, links: bool) {
     let leader = match status.leader_id {
         0 => "none known".to_owned(),
         id => node_at(id, &status.leader_endpoint),
@@ -242,7 +226,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
     if status.stopping {
         say!("  stopping");
     }
-    if let Some(progress) = &full.copy_progress {
+    if let Some(progress) = &status.copy_progress {
         say!("  copy        {progress}");
     }
     for note in status.advice.iter().chain(&status.failure) {

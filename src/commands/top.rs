@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use crate::commands::client::{Client, ClientArgs, FullStatus};
+use crate::commands::client::{Client, ClientArgs};
 #[cfg(feature = "cli")]
 use crate::commands::conveyor::fleet::pipelines;
 use crate::commands::output::{self, CLEAR, note, say};
@@ -127,7 +127,6 @@ async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<S
 /// The status of a node, and when it was received.
 struct Seen {
     status: StatusResponse,
-    copy_progress: Option<String>,
     at: Instant,
 }
 
@@ -234,12 +233,8 @@ impl View {
         for (endpoint, answer) in asking.join_all().await {
             let node = self.nodes.entry(endpoint).or_default();
             match answer {
-                Ok((channel, full)) => {
-                    node.before = node.now.replace(Seen {
-                        status: full.status,
-                        copy_progress: full.copy_progress,
-                        at: Instant::now(),
-                    });
+                Ok((channel, status)) => {
+                    node.before = node.now.replace(Seen { status, at: Instant::now() });
                     node.channel = Some(channel);
                     node.silent = None;
                 }
@@ -359,13 +354,13 @@ async fn ask(
     client: Client,
     endpoint: String,
     channel: Option<Channel>,
-) -> (String, Result<(Channel, FullStatus), Failure>) {
+) -> (String, Result<(Channel, StatusResponse), Failure>) {
     let asking = async {
         let channel = match channel {
             Some(channel) => channel,
             None => client.channel(&endpoint).await?,
         };
-        let status = client.full_status(channel.clone()).await?;
+        let status = client.status(channel.clone()).await?;
         Ok((channel, status))
     };
     let answer = asking.await;
@@ -374,7 +369,7 @@ async fn ask(
 
 fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
     let endpoint = endpoint.to_owned();
-    let Some(Seen { status, copy_progress, at }) = &node.now else {
+    let Some(Seen { status, at }) = &node.now else {
         return Row { endpoint, role: "silent".to_owned(), note: node.silent.clone(), ..Row::default() };
     };
 
@@ -408,7 +403,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         snapshot_index: status.snapshot_index,
         heard_ms: peer.and_then(|peer| peer.last_contact_ms),
         note: notes.into_iter().flatten().next(),
-        copy_progress: copy_progress.clone(),
+        copy_progress: status.copy_progress.clone(),
     }
 }
 

@@ -10,7 +10,8 @@ use jiff::Timestamp;
 
 use crate::commands::msgpack;
 use crate::commands::output::{self, FormatArgs, count, note, say};
-use crate::node::{IN_MEMORY_FILE, decode_command};
+use crate::node::decode_command;
+use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::server::failure::Failure;
 use crate::server::units::Unit;

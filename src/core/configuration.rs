@@ -100,7 +100,7 @@ impl Configuration {
 
     /// The highest value that a majority of each voter set has reached, for example the highest
     /// index that a quorum holds. Zero without voters.
-    pub fn quorum_index(&self, reached: impl Fn(ReplicaId) -> u64) -> LogIndex {
+    pub(crate) fn quorum_index(&self, reached: impl Fn(ReplicaId) -> u64) -> LogIndex {
         let of = |set: &[MemberInfo]| majority_value(set, &reached);
         match (self.incoming.is_empty(), self.outgoing.is_empty()) {
             (true, _) => 0,

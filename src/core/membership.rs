@@ -118,7 +118,7 @@ impl RaftCore {
     }
 
     /// The newest committed configuration, with its index.
-    pub fn committed_configuration(&self) -> Option<&(LogIndex, Arc<Configuration>)> {
+    pub(crate) fn committed_configuration(&self) -> Option<&(LogIndex, Arc<Configuration>)> {
         let mut newest_first = self.configurations.iter().rev();
         newest_first.find(|(index, _)| *index <= self.commit)
     }

@@ -657,7 +657,7 @@ impl RaftCore {
     }
 
     /// Term of the entry at `index`, if the log has it.
-    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term_at(index)
     }
 
@@ -702,7 +702,7 @@ impl RaftCore {
     }
 
     /// Index of the configuration in force; 0 while there is none.
-    pub fn configured_at(&self) -> LogIndex {
+    pub(crate) fn configured_at(&self) -> LogIndex {
         self.configurations.last().map_or(0, |(index, _)| *index)
     }
 

@@ -57,7 +57,7 @@ impl Repair {
 
 impl RaftCore {
     /// Whether the log lacks entries after a repair, so that this replica does not count.
-    pub fn is_repairing(&self) -> bool {
+    pub(crate) fn is_repairing(&self) -> bool {
         self.repair.is_some()
     }
 
@@ -85,7 +85,8 @@ impl RaftCore {
     }
 
     /// The entry that a log under repair must reach, once it is known.
-    pub fn repair_floor(&self) -> Option<LogId> {
+    #[cfg(test)]
+    pub(crate) fn repair_floor(&self) -> Option<LogId> {
         let repair = self.repair.as_ref()?;
         (repair.floor.index > 0).then_some(repair.floor)
     }

@@ -99,7 +99,7 @@ impl RaftCore {
     }
 
     /// Whether leadership is being transferred. New commands should wait: they would delay it.
-    pub fn is_transferring(&self) -> bool {
+    pub(crate) fn is_transferring(&self) -> bool {
         self.transfer.attempt.is_some()
     }
 

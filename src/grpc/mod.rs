@@ -75,9 +75,6 @@ pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError, ExpectedServer}
 /// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
 pub use tonic::{Code, Status};
 
-/// The metadata of a `Status` response that has the node's [`copy_progress`](crate::RaftNode::copy_progress).
-pub const COPY_PROGRESS: &str = "conveyor-raft-copy-progress";
-
 // The methods that client and server encode without prost.
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
 pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit";

@@ -273,11 +273,7 @@ impl<S> RaftNode<S> {
         self.context().status()
     }
 
-    /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an
-    /// operator. Like the [status](Self::status), it never waits.
-    ///
-    /// The gRPC call `Status` has the same text in the metadata `conveyor-raft-copy-progress`. A status that another
-    /// node relays lacks it.
+    /// [`NodeStatus::copy_progress`] alone.
     pub fn copy_progress(&self) -> Option<String> {
         self.context().published().copy_progress.clone()
     }

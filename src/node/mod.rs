@@ -46,11 +46,7 @@ pub use handle::session::{Session, SessionError};
 pub use handle::{DEFAULT_DEADLINE, Proposal, ProposeOptions, RaftNode};
 pub use proposal::envelope::{InSession, decode_command};
 pub use start::builder::NodeBuilder;
-#[doc(hidden)]
-pub use start::restore::IN_MEMORY_FILE;
 pub(crate) use status::ReportedAdvice;
-#[doc(hidden)]
-pub use status::{CONTESTED_ADVICE, NO_SNAPSHOT_ADVICE};
 pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,

@@ -63,6 +63,8 @@ pub struct NodeStatus {
     pub advice: Option<String>,
     /// Why the replica has failed, if it has.
     pub failure: Option<String>,
+    /// The progress of the copies of a store that the node is sending, receiving or importing, as text for an operator.
+    pub copy_progress: Option<String>,
     /// When the certificates for peers expire, in seconds since the Unix epoch: `peer` is this node's own, the others
     /// are the CAs of its bundle.
     pub certificates: Vec<(String, u64)>,
@@ -148,12 +150,12 @@ pub struct SnapshotCounters {
 }
 
 /// The advice of a node whose last attempt at a snapshot has failed.
-/// Other releases look for this text, so it must not change. It is no part of the API.
-pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
+/// Other releases look for this text, so it must not change.
+pub(crate) const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
 
 /// Part of the advice of a node that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a
-/// replacement at another node can look for it. So this text must not change. It is no part of the API.
-pub const CONTESTED_ADVICE: &str = "this node refuses an empty data directory in favour of";
+/// replacement at another node can look for it. So this text must not change.
+pub(crate) const CONTESTED_ADVICE: &str = "this node refuses an empty data directory in favour of";
 
 /// Advice on which another process acts. Only its text is sent, also by other releases.
 #[derive(Clone, Copy, Debug)]

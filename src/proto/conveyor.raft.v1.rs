@@ -1291,6 +1291,8 @@ pub struct StatusResponse {
     /// Absent from earlier releases.
     #[prost(message, optional, tag = "28")]
     pub upgrade: ::core::option::Option<UpgradeStatus>,
+    #[prost(string, optional, tag = "29")]
+    pub copy_progress: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for StatusResponse {
     const NAME: &'static str = "StatusResponse";

@@ -29,10 +29,14 @@ use rcgen::{
     SanType, SerialNumber, date_time_ymd,
 };
 
+#[doc(hidden)]
 pub use files::{CertsReport, InitOptions, add_client, add_nodes, init, renew};
+#[doc(hidden)]
 pub use inspect::{CertificateInfo, show};
 use revoke::first_crl;
+#[doc(hidden)]
 pub use revoke::{Revoke, RevokeReport, revoke};
+#[doc(hidden)]
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
 #[cfg(feature = "server")]
 pub(crate) use secret::IssueTime;

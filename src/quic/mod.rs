@@ -67,6 +67,8 @@ pub use options::TransportOptions;
 pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
 pub(crate) use threads::default_threads;
-pub use transport::{RaftTransport, TransportError, TransportObserver};
+#[doc(hidden)]
+pub use transport::TransportObserver;
+pub use transport::{RaftTransport, TransportError};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use {forward::burst::Burst, limits::FORWARD_GRACE};

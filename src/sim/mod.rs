@@ -58,6 +58,7 @@ mod tests;
 
 pub use crate::types::random::Random;
 pub use checker::{Action, Answer, Observation};
+#[doc(hidden)]
 pub use disk_ledger::{DiskLedger, DiskLedgerWorkload};
 pub use faults::{FaultCounts, FaultKind, ForwardResult, NodeState};
 pub use options::SimOptions;
@@ -65,5 +66,8 @@ pub use plan::{Plan, ScriptError};
 pub use report::{Failure, Report};
 pub use run::{simulate, simulate_plan};
 pub use shrink::shrink;
+#[doc(hidden)]
 pub use steady::SteadyCluster;
-pub use workload::{Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers, RouterWorkload, Workload};
+pub use workload::Workload;
+#[doc(hidden)]
+pub use workload::{Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers, RouterWorkload};

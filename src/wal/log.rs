@@ -391,7 +391,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// The largest election timeout, milliseconds, that this replica announced before this start: until
     /// it has passed, a leader may hold a lease that counts on this replica.
-    pub fn told_election_timeout_ms(&self) -> u32 {
+    pub(crate) fn told_election_timeout_ms(&self) -> u32 {
         self.told_timeout_ms
     }
 
@@ -406,7 +406,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// When the oldest write that is not yet durable was made, by its own `now`.
-    pub fn oldest_unsynced(&self) -> Option<Micros> {
+    pub(crate) fn oldest_unsynced(&self) -> Option<Micros> {
         self.ages.front().map(|age| age.1)
     }
 
@@ -432,13 +432,13 @@ impl<M: Medium> LogStorage<M> {
 
     /// How long the last sync of log data took, if [`handle`](Self::handle) has received one since the
     /// last call.
-    pub fn take_sync_time(&mut self) -> Option<Duration> {
+    pub(crate) fn take_sync_time(&mut self) -> Option<Duration> {
         self.disk.sync_took.take()
     }
 
     /// Whether the disk is full and the largest entry no longer fits into the space that the log has
     /// prepared.
-    pub fn refuses_entries(&self) -> bool {
+    pub(crate) fn refuses_entries(&self) -> bool {
         self.disk_full && !self.fits_largest_entry()
     }
 
@@ -458,7 +458,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// Records the commit index, as evidence for a later recovery. It may lag behind.
-    pub fn note_commit(&mut self, commit: LogIndex) {
+    pub(crate) fn note_commit(&mut self, commit: LogIndex) {
         self.commit = self.commit.max(commit);
     }
 

@@ -293,7 +293,7 @@ impl<M: Medium> LogStorage<M> {
     ///
     /// # Errors
     /// If the log failed or is not under repair.
-    pub fn set_repair_floor(&mut self, id: WriteId, now: Micros, floor: LogId) -> Result<(), WriteError> {
+    pub(crate) fn set_repair_floor(&mut self, id: WriteId, now: Micros, floor: LogId) -> Result<(), WriteError> {
         if floor != LogId::VOTE_LOST || self.poison.is_some() {
             self.under_repair()?;
         }
@@ -307,7 +307,7 @@ impl<M: Medium> LogStorage<M> {
     ///
     /// # Errors
     /// If the log failed, is not under repair, or is not durable up to the floor.
-    pub fn end_repair(&mut self, id: WriteId, now: Micros) -> Result<(), WriteError> {
+    pub(crate) fn end_repair(&mut self, id: WriteId, now: Micros) -> Result<(), WriteError> {
         let floor = self.under_repair()?;
         let covered = floor.index < self.snapshot().index;
         let held = covered || self.term(floor.index) == Some(floor.term);

@@ -148,7 +148,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// Whether a no-op and a configuration fit now. The reserve for them is not part of
     /// [`ready_bytes`](Self::ready_bytes).
-    pub fn has_reserve(&self) -> bool {
+    pub(crate) fn has_reserve(&self) -> bool {
         self.room() >= OWN_ENTRIES
     }
 

@@ -165,7 +165,7 @@ async fn says<const GROWS: bool>(node: &Node<GROWS>, text: &str) -> String {
 
 /// The node shows this progress, and so do the commands that ask it.
 async fn shows(node: &Node, text: &str) {
-    until(text, || node.copy_progress().is_some_and(|progress| progress.contains(text))).await;
+    until(text, || node.status().copy_progress.is_some_and(|progress| progress.contains(text))).await;
     #[cfg(feature = "cli")]
     {
         let dir = clusters::folder();

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::node::IN_MEMORY_FILE;
 use crate::node::recover::{NewCluster, SavedState};
+use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::quic::certs::{self, GeneratedCerts};
 use crate::types::{ClusterId, LogId, ReplicaId};
 use crate::wal::LogOptions;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{Context as Hash, SHA256};
 
-use crate::backup::{rename_new, sync_names};
 use crate::commands::output::note;
+use crate::os::naming::{rename_new, sync_names};
 use crate::server::failure::{Context, Failure};
 
 /// The first bytes identify a backup, since they include its head with the length and the checksum.

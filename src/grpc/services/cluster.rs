@@ -18,7 +18,6 @@ use crate::proto::{
 };
 
 use super::membership;
-use crate::grpc::COPY_PROGRESS;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
@@ -42,12 +41,7 @@ pub(crate) struct ClusterService {
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let mut response = Response::new(self.node.status_proto(DIGEST_TIMEOUT).await);
-        // The released message cannot gain a field.
-        if let Some(progress) = self.node.copy_progress().and_then(|text| text.parse().ok()) {
-            response.metadata_mut().insert(COPY_PROGRESS, progress);
-        }
-        Ok(response)
+        Ok(Response::new(self.node.status_proto(DIGEST_TIMEOUT).await))
     }
 
     async fn status_of_all(

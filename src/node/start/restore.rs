@@ -74,7 +74,7 @@ pub(crate) fn restore_replica<M: Medium>(
 
 /// The file by which a node marks that its state is in memory.
 /// It is public for the `conveyor-raft` program, and is no part of the API.
-pub const IN_MEMORY_FILE: &str = "IN-MEMORY";
+pub(crate) const IN_MEMORY_FILE: &str = "IN-MEMORY";
 
 /// Records whether the state depends on the directory's snapshot. Nothing else tells `wal verify` whether a missing
 /// snapshot is lost, or is replaced by a store on disk.

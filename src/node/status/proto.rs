@@ -70,6 +70,7 @@ impl NodeContext {
             snapshots: published.snapshots,
             advice: advice.reduce(|first, next| format!("{first}; {next}")),
             failure: published.failure,
+            copy_progress: published.copy_progress,
             stopping: published.stopping || *self.stopped.borrow(),
             turns: self.turns(),
             disk_full: published.disk_full,
@@ -202,6 +203,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         digest: String::new(),
         upgrade: None,
+        copy_progress: status.copy_progress,
         peers: status
             .peers
             .into_iter()
