@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::ExitCode;
 
-use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::client::{ClientOptions, TypedClient};
 use conveyor_raft::grpc::EdgeIdentity;
 use conveyor_raft::server::ServerBuilder;
 use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine};
@@ -63,26 +63,26 @@ pub(crate) fn serve() -> ExitCode {
 }
 
 #[derive(Clone)]
-pub(crate) struct MapClient(Client);
+pub(crate) struct MapClient(TypedClient<InMemory<Map>, str, Option<String>>);
 
 impl MapClient {
     pub(crate) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
         let mut options = ClientOptions::new(endpoints, identity);
         // The first call waits for the cluster to start.
         options.deadline = TIMEOUT;
-        Self(Client::new(options).expect("valid endpoints"))
+        Self(TypedClient::new(options).expect("valid endpoints"))
     }
 }
 
 impl Store for MapClient {
     async fn put(&self, keys: Range<u64>) -> Result<(), Error> {
         let pairs = keys.map(|key| (key_text(key), value_text(key))).collect();
-        Ok(self.0.propose_once_to::<InMemory<Map>>(&pairs).await?)
+        Ok(self.0.propose_once(&pairs).await?)
     }
 
     async fn get(&self, key: u64) -> Result<Option<String>, Error> {
         let key = key_text(key);
-        let query = self.0.typed_query(&key, ReadConsistency::Linearizable);
+        let query = self.0.query(&key, ReadConsistency::Linearizable);
         let (_index, value) = query.await?;
         Ok(value)
     }

@@ -3,7 +3,7 @@ mod store;
 
 use std::process::ExitCode;
 
-use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::client::{ClientOptions, TypedClient};
 use conveyor_raft::{OnDisk, ReadConsistency, grpc::Status, server::ServerBuilder};
 use store::{Result, Sqlite, outcome, query};
 
@@ -17,11 +17,11 @@ fn server() -> ServerBuilder<OnDisk<Sqlite>> {
 }
 
 /// `cluster` is the path of a `client.toml`, or an endpoint without TLS.
-fn client(cluster: &str) -> Result<Client> {
+fn client(cluster: &str) -> Result<TypedClient<OnDisk<Sqlite>>> {
     let is_endpoint = cluster.starts_with("unix:") || cluster.contains("://");
     let options =
         if is_endpoint { ClientOptions::new([cluster.to_owned()], None) } else { ClientOptions::load(cluster)? };
-    Ok(Client::new(options)?)
+    Ok(TypedClient::new(options)?)
 }
 
 #[tokio::main]
@@ -31,12 +31,12 @@ async fn main() -> Result<ExitCode> {
         ["write", cluster, sql] => {
             let client = client(cluster)?;
             let sql = sql.into();
-            let response = client.propose_to::<OnDisk<Sqlite>>(&sql).await?;
+            let response = client.propose(&sql).await?;
             outcome(&sql, response)?;
         }
         ["read", cluster, sql] => {
             let client = client(cluster)?;
-            let rows = client.query(sql, ReadConsistency::default()).await?;
+            let rows = client.untyped().query(sql, ReadConsistency::default()).await?;
             print!("{}", String::from_utf8(rows.answer)?);
         }
         _ => return Ok(server().all_commands(env!("CARGO_PKG_VERSION")).run()),

@@ -25,29 +25,15 @@ use crate::state_machine::{StateMachine, read_response, to_bytes};
 use crate::types::LogIndex;
 
 impl Client {
-    /// Replicates a command of the state machine `S`, whose nodes serve it with `EdgeBuilder::serve_machine`, and
-    /// returns its response. The command is applied at most once; [`propose_once_to`](Self::propose_once_to)
-    /// applies it exactly once. Concurrent calls are applied in any order, so put changes that depend on each other
-    /// into one command. Each is a unary call, so many concurrent ones cost more than those of `propose_once_to`.
-    ///
-    /// [`TypedClient::propose`](crate::client::TypedClient::propose) does the same, with the types named once.
+    /// The same as [`TypedClient::propose`](super::TypedClient::propose), which names the types once.
     ///
     /// # Errors
-    /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
-    /// A command is `Invalid` until the cluster has reached its [version](StateMachine::command_version).
-    /// If `S` does not encode and decode its responses, an applied command ends as [`ClientError::AnswerNotKept`].
+    /// As that call.
     pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        Ok(self.propose_indexed_to::<S>(command).await?.1)
+        Ok(self.propose_typed::<S>(command).await?.1)
     }
 
-    /// As [`propose_to`](Self::propose_to), and also returns the command's index in the log. A [`query`](Self::query)
-    /// with [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node.
-    ///
-    /// [`TypedClient::propose_indexed`](super::TypedClient::propose_indexed) does the same, with the types named once.
-    ///
-    /// # Errors
-    /// As `propose_to`.
-    pub async fn propose_indexed_to<S: StateMachine>(
+    pub(super) async fn propose_typed<S: StateMachine>(
         &self,
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
@@ -55,12 +41,12 @@ impl Client {
         self.decode::<S>(command.replicate(self, None, self.until(), &mut None).await?)
     }
 
-    /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
-    /// [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`] returned. It
-    /// states no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
+    /// As [`TypedClient::propose`](super::TypedClient::propose), for a program without the state machine's types. It
+    /// takes what [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`]
+    /// returned. It states no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
     ///
     /// # Errors
-    /// As `propose_to`.
+    /// As that call.
     pub async fn propose_bytes(&self, command: impl Into<Vec<u8>>) -> Result<MachineProposeResponse, ClientError> {
         let command = EncodedCommand::untyped(command.into(), 1);
         command.replicate(self, None, self.until(), &mut None).await
@@ -164,22 +150,11 @@ impl Client {
         }
     }
 
-    /// As [`query`](Self::query), for a server with `ServerBuilder::typed_queries`. Serde encodes the query and decodes
-    /// the answer, which is returned with the index of the state that it reflects.
-    ///
-    /// [`TypedClient::query`](crate::client::TypedClient::query) does the same, with the types named once. It also names
-    /// its program's version, without which a node of an older program refuses a query with a new field.
-    ///
-    /// ```no_run
-    /// # use conveyor_raft::{ReadConsistency, client::{Client, ClientError}};
-    /// # async fn run(client: Client) -> Result<(), ClientError> {
-    /// let (index, stock) = client.typed_query::<Option<u64>>("nails", ReadConsistency::Linearizable).await?;
-    /// # Ok(()) }
-    /// ```
+    /// Prefer [`TypedClient::query`](super::TypedClient::query), which also names its program's version. Without that,
+    /// a node of an older program refuses a query with a new field.
     ///
     /// # Errors
-    /// As `query`. The server refuses a query that is not of its type. [`ClientError::Invalid`] means that the query
-    /// cannot be encoded, or that the answer is not an `A`.
+    /// As that call.
     pub async fn typed_query<A: DeserializeOwned>(
         &self,
         query: &(impl Serialize + ?Sized),

@@ -42,7 +42,7 @@ impl Command for RouterCommand {
 
 impl Client {
     /// Replicates a command of the router and returns its response. The command is applied at most once. For your own
-    /// state machine, use [`propose_to`](Self::propose_to).
+    /// state machine, use [`TypedClient::propose`](super::TypedClient::propose).
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.

@@ -60,7 +60,7 @@ impl Client {
     }
 
     /// The whole state of the router, from any node. For your own state machine, use
-    /// [`typed_query`](Self::typed_query).
+    /// [`TypedClient::query`](super::TypedClient::query).
     ///
     /// # Errors
     /// If no node answered in time, or one refuses the call.

@@ -101,7 +101,7 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// # Errors
     /// As `propose`.
     pub async fn propose_indexed(&self, command: &S::Command) -> Result<(LogIndex, S::Response), ClientError> {
-        self.client.propose_indexed_to::<S>(command).await
+        self.client.propose_typed::<S>(command).await
     }
 
     /// Opens a session, in which you can ask for the outcome of a command beyond the deadline of one call.
@@ -207,7 +207,7 @@ impl<S: StateMachine> TypedSession<S> {
     /// # Errors
     /// If the command cannot be encoded, or too many commands of the session are in flight until the deadline.
     pub async fn number(&self, command: &S::Command) -> Result<NumberedCommand<'_, S>, ClientError> {
-        self.session.number_to::<S>(command).await
+        self.session.number_typed::<S>(command).await
     }
 
     /// Closes the session, and discards what the cluster remembers of it.

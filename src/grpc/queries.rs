@@ -9,7 +9,7 @@ use crate::state_machine::{read_query, to_bytes};
 
 /// Turns a function of typed queries into the `answer` of
 /// [`EdgeBuilder::serve_machine`](super::EdgeBuilder::serve_machine). Clients ask with
-/// [`Client::typed_query`](crate::client::Client::typed_query).
+/// [`TypedClient::query`](crate::client::TypedClient::query).
 ///
 /// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid, and so
 /// is one with an [unknown field](super::EdgeBuilder::allow_unknown_fields).

@@ -8,7 +8,7 @@ use crate::grpc::{Status, typed_queries};
 use crate::state_machine::StateMachine;
 
 impl<S: StateMachine> ServerBuilder<S> {
-    /// Answers the queries of [`Client::typed_query`](crate::client::Client::typed_query), in place of
+    /// Answers the queries of [`TypedClient::query`](crate::client::TypedClient::query), in place of
     /// [`queries`](Self::queries). Serde encodes them and their answers. `answer` may block.
     ///
     /// A server has one type of query, so use an enum for several kinds. Any other query is refused as invalid,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Linearizable;
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::grpc::{
     Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, typed_queries,
 };
@@ -382,7 +382,7 @@ async fn typed_queries_need_no_codec_and_a_wrong_type_is_named() {
     let cluster = TestCluster::start(1, |_| Machine::default()).await;
     let edge = serve(cluster.leader().await, dir.path());
     let client = client(dir.path(), 1);
-    let (index, _) = client.propose_indexed_to::<Machine>(&7).await.expect("applied");
+    let (index, _) = TypedClient::<Machine>::from(client.clone()).propose_indexed(&7).await.expect("applied");
     let query = Query::Count { worker: 7 };
     let (at, count) = client.typed_query::<u64>(&query, Linearizable).await.expect("answered");
     assert!(at >= index && count == 1);

@@ -71,8 +71,7 @@ impl Numbered<'_> {
 }
 
 /// A command of the state machine `S` with a sequence number, from
-/// [`TypedSession::number`](crate::client::TypedSession::number) or [`Session::number_to`]. Once it is dropped, it is
-/// not sent again.
+/// [`TypedSession::number`](crate::client::TypedSession::number). Once it is dropped, it is not sent again.
 #[derive(Debug)]
 pub struct NumberedCommand<'a, S>(
     pub(in crate::client) SequencedCommand<'a, EncodedCommand>,
@@ -81,8 +80,7 @@ pub struct NumberedCommand<'a, S>(
 
 impl<S: StateMachine> NumberedCommand<'_, S> {
     /// Sends the command until its outcome is known or the deadline passes. Returns its response, and an index
-    /// at which the state reflects it. It can be called again, as [`Session::number_to`] shows: the command is
-    /// still applied once.
+    /// at which the state reflects it. It can be called again: the command is still applied once.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -36,21 +36,10 @@ impl Client {
         self.in_pooled_session(&command).await
     }
 
-    /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`. It returns no index; if you
-    /// need one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
-    ///
-    /// [`TypedClient::propose_once`](crate::client::TypedClient::propose_once) does the same, with the types named once.
-    ///
-    /// ```no_run
-    /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
-    /// # async fn run<Counter: StateMachine<Command = u64>>(client: Client) -> Result<(), ClientError> {
-    /// let total = client.propose_once_to::<Counter>(&1).await?;
-    /// # Ok(()) }
-    /// ```
+    /// The same as [`TypedClient::propose_once`](crate::client::TypedClient::propose_once), which names the types once.
     ///
     /// # Errors
-    /// As `propose_once` and [`propose_to`](Self::propose_to). If a response of more than 16 KiB is lost on its way,
-    /// the error is [`ClientError::AnswerNotKept`].
+    /// As that call.
     pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);

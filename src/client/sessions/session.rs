@@ -53,7 +53,7 @@ impl Drop for KeepAliveTask {
 }
 
 impl Client {
-    /// Opens a session, with the router or with [your own state machine](Session::propose_to).
+    /// Opens a session, for the router or for [encoded commands](Session::propose_bytes).
     ///
     /// # Errors
     /// As [`propose`](Self::propose). An unused session may be left behind; it expires.

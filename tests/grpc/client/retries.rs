@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
-use conveyor_raft::client::{BATCH, Client, ClientError, ClientOptions, Session, UploadOptions, upload_backup};
+use conveyor_raft::StateMachine;
+use conveyor_raft::client::{
+    BATCH, Client, ClientError, ClientOptions, Session, TypedClient, TypedSession, UploadOptions, upload_backup,
+};
 use conveyor_raft::grpc::connect;
 use conveyor_raft::node::ReadConsistency::Local;
 use conveyor_raft::node::WatchOptions;
@@ -25,6 +28,14 @@ pub(crate) async fn session(nodes: &mut Scripted, client: &Client) -> Session {
     let (session, ()) = join!(client.open_session(), async {
         let opened = OpenSessionResponse { session: 1 };
         nodes.call("OpenSession").await.send(&opened);
+    });
+    session.expect("a session")
+}
+
+pub(crate) async fn typed_session<S: StateMachine>(nodes: &mut Scripted, client: &Client) -> TypedSession<S> {
+    let client = TypedClient::<S>::from(client.clone());
+    let (session, ()) = join!(client.open_session(), async {
+        nodes.call("OpenSession").await.send(&OpenSessionResponse { session: 1 });
     });
     session.expect("a session")
 }

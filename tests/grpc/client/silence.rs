@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio::{join, select};
 use tonic::Status;
 
-use super::retries::{applied, commands, leader_is, session, settle, settle_next};
+use super::retries::{applied, commands, leader_is, session, settle, settle_next, typed_session};
 use crate::support::scripted::{Scripted, assert_idle, in_time};
 
 const fn ms(millis: u64) -> Duration {
@@ -289,8 +289,8 @@ async fn a_refusal_after_an_unknown_attempt_keeps_its_reason_and_ends_the_docume
     type Router = conveyor_raft::RouterStateMachine;
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
-    let session = session(&mut nodes, &client).await;
-    let mut command = session.number_to::<Router>(&Noop).await.expect("a number");
+    let session = typed_session::<Router>(&mut nodes, &client).await;
+    let mut command = session.number(&Noop).await.expect("a number");
     let sending = async {
         loop {
             match command.send().await {

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect};
 use conveyor_raft::proto::machine_commands_client::MachineCommandsClient;
 use conveyor_raft::proto::{
@@ -15,7 +15,7 @@ use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
 use tokio::join;
 
-use crate::client::retries::session;
+use crate::client::retries::typed_session;
 use crate::support::scripted::{Scripted, assert_idle};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,17 +68,16 @@ async fn a_command_of_a_session_is_applied_once_across_leaders() {
     let mut cluster = TestCluster::start(3, |_| Old::default()).await;
     let leader = cluster.leader().await.id();
     let edge = serve(cluster.node(leader % 3 + 1), dir.path(), Role::Writer);
-    let session = client_of(&edge).open_session().await.expect("open");
-    let mut first = session.number_to::<Old>(&1).await.expect("a number");
+    let session = TypedClient::<Old>::from(client_of(&edge)).open_session().await.expect("open");
+    let mut first = session.number(&1).await.expect("a number");
     assert_eq!(first.send().await.expect("applied").1, 1);
     cluster.kill(leader).await;
-    let second = session.propose_bytes([1], 1).await.expect("applied");
-    assert_eq!(second.response(), [2]);
+    assert_eq!(session.propose(&1).await.expect("applied"), 2);
     assert_eq!(first.send().await.expect("remembered").1, 1);
     drop(first);
     let closed = cluster.leader().await.close_session(session.id(), Default::default()).await;
     closed.expect("closed");
-    let over = session.propose_to::<Old>(&1).await;
+    let over = session.propose(&1).await;
     assert!(matches!(over, Err(ClientError::SessionOver { .. })), "{over:?}");
     session.close().await.expect("closing twice is harmless");
     assert_eq!(cluster.assert_converged_by(|state| state.0).await, 2);
@@ -94,7 +93,7 @@ async fn a_newer_clients_command_is_refused_until_the_cluster_has_its_version() 
     let session = client.open_session().await.expect("open");
     assert_too_early(client.propose_to::<New>(&2).await);
     assert_too_early(session.propose_to::<New>(&2).await);
-    assert_eq!(session.propose_to::<New>(&1).await.expect("applied"), 1);
+    assert_eq!(session.propose_bytes([1], 1).await.expect("applied").response(), [1]);
     edge.shutdown().await;
     let mut new = old.with_version(|_| New::default());
     new.restart(1).await;
@@ -137,8 +136,8 @@ async fn calls_need_a_writer_and_valid_numbers() {
 async fn a_lost_command_keeps_its_number() {
     let mut nodes = Scripted::start(2);
     let client = nodes.client();
-    let session = session(&mut nodes, &client).await;
-    let (total, ()) = join!(session.propose_to::<Old>(&1), async {
+    let session = typed_session::<Old>(&mut nodes, &client).await;
+    let (total, ()) = join!(session.propose(&1), async {
         let mut call = nodes.call("Submit").await;
         let first: MachineSubmitRequest = call.read().await;
         call.cut();
@@ -156,8 +155,8 @@ async fn a_lost_command_keeps_its_number() {
 async fn an_unknown_outcome_stays_unknown_after_a_refusal() {
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
-    let session = session(&mut nodes, &client).await;
-    let mut command = session.number_to::<Old>(&1).await.expect("a number");
+    let session = typed_session::<Old>(&mut nodes, &client).await;
+    let mut command = session.number(&1).await.expect("a number");
     for (is_lost, certainty) in
         [(false, Certainty::NotApplied), (true, Certainty::Unknown), (false, Certainty::Unknown)]
     {

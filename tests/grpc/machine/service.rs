@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::backup::{BackupLimits, verify_file};
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::grpc::{
     BackupOptions, Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect,
 };
@@ -238,7 +238,7 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     let applied = client.propose_bytes([3]).await;
     let applied = applied.expect("applied by the next leader");
     assert_eq!(applied.response, Some(vec![7]));
-    let indexed = client.propose_indexed_to::<Highest>(&8).await;
+    let indexed = TypedClient::<Highest>::from(client.clone()).propose_indexed(&8).await;
     let (index, highest) = indexed.expect("applied");
     assert!(highest == 8 && index > applied.index && applied.index > 0);
     let read = client.query("highest", ReadConsistency::AtLeast(index)).await;
