@@ -8,6 +8,7 @@ use crate::types::{LogIndex, NodeId, Term};
 
 /// Why a node did not start. Nothing on disk was damaged.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// A setting is wrong.
     #[error(transparent)]
@@ -39,6 +40,7 @@ pub enum Certainty {
 
 /// The leader, as far as a node knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LeaderHint {
     /// The leader's ID, if one is known.
     pub node: Option<NodeId>,
@@ -50,6 +52,7 @@ pub struct LeaderHint {
 
 /// Why a proposal has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ProposeError {
     /// This node does not lead; nothing entered the log.
     #[error("not the leader{}", leader_text(.0))]
@@ -155,6 +158,7 @@ impl LeaderLimit {
 
 /// Why a session refuses a command. The replicated state decides that, so every node gives the same answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum SessionRefusal {
     /// The session has expired, was closed, or never existed. The outcomes of its earlier commands are not known any
     /// more.
@@ -230,6 +234,7 @@ fn leader_text(hint: &LeaderHint) -> String {
 
 /// Why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// A quorum did not confirm the leader in time, or this node did not apply the entries in time.
     #[error("the deadline passed before a leader confirmed that the state is up to date")]
@@ -329,6 +334,7 @@ pub enum MembersError {
 
 /// Why an index was not reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WaitError {
     /// The deadline passed.
     #[error("index {wanted} was not applied in time; this node is at {applied}")]

@@ -7,6 +7,7 @@ use super::id::BackupId;
 
 /// Why an operation on backups failed. Existing backups are unchanged.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum BackupError {
     /// There is no backup of this name.
     #[error("there is no backup {0}; list the backups to see their names")]

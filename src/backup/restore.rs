@@ -24,6 +24,7 @@ use crate::types::ReplicaId;
 ///
 /// A state machine that cannot read a snapshot returns the [`RestoreError`](crate::RestoreError) at the crate's root.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// The new directory cannot be created.
     #[error(transparent)]

@@ -9,6 +9,7 @@ pub(super) const NO_ANSWER: &str = "the node does not answer";
 
 /// Why a call failed. [`certainty`](Self::certainty) says whether a command may have taken effect.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ClientError {
     /// The command was committed, and rejected by the state machine.
     #[error("{}: {}", .0.reason, .0.message)]

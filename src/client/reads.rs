@@ -25,6 +25,7 @@ use crate::types::{Incarnation, LogIndex};
 
 /// The whole state at one index.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct StateAt {
     /// Index of the last applied entry.
     pub index: u64,

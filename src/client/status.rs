@@ -17,6 +17,7 @@ use crate::proto::{
 
 /// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct ClusterStatus {
     /// Members and waiting nodes, as known to the node that was asked first.
     pub membership: MembershipResponse,
@@ -26,6 +27,7 @@ pub struct ClusterStatus {
 
 /// The status of a member.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct MemberStatus {
     /// Node id.
     pub node_id: u64,

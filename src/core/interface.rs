@@ -482,6 +482,7 @@ pub enum Event {
 
 /// Why the members were not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ChangeError {
     /// This node is not the leader.
     #[error("this node is not the leader")]
@@ -511,6 +512,7 @@ pub enum ChangeError {
 
 /// Why leadership was not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransferError {
     /// This node is not the leader.
     #[error("this node is not the leader")]

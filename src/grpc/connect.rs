@@ -34,6 +34,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(20);
 
 /// Why a connection to a node failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectError {
     /// The endpoint is not `https://HOST:PORT`, `http://HOST:PORT` or `unix:PATH`.
     #[error("{endpoint:?} is not an endpoint; write https://HOST:PORT")]

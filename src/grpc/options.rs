@@ -75,6 +75,7 @@ impl EdgeOptions {
 
 /// Why the client edge did not start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum EdgeError {
     /// The certificates cannot be used.
     #[error(transparent)]

@@ -36,6 +36,7 @@ use reloading::Reloading;
 
 /// What a reload of the client edge's certificates did to the connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct EdgeReload {
     /// Connections that stay open.
     pub kept: usize,
@@ -55,6 +56,7 @@ const OWN_LIST: &str = "client-ca.crl";
 
 /// Why certificates or keys cannot be used. Each text names the file and what to do.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum EdgeTlsError {
     /// A file cannot be read.
     #[error(

@@ -179,6 +179,7 @@ impl NodeEvent {
 
 /// Why there is no event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum EventsError {
     /// The listener was slow and missed this many events. The next call returns the oldest one kept;
     /// [`RaftNode::status`](super::RaftNode::status) has the present state.

@@ -53,6 +53,7 @@ pub(crate) use new_cluster::{aside, parent};
 
 /// The contents of a surviving directory, and the state that a recovery would start with.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct RecoveryPlan {
     /// The old directory.
     pub directory: PathBuf,

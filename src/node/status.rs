@@ -15,6 +15,7 @@ use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId, Repl
 
 /// Another member, as a node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerStatus {
     /// The member's ID.
     pub node: NodeId,
@@ -36,6 +37,7 @@ pub struct PeerStatus {
 
 /// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The node's identity.
     pub id: ReplicaId,
@@ -102,6 +104,7 @@ pub struct NodeStatus {
 
 /// The parts of a status that [`RaftNode::watch_status`](super::RaftNode::watch_status) reports. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct NodeView {
     /// The node's role.
     pub role: RaftRole,
@@ -140,6 +143,7 @@ pub enum Stale {
 
 /// Snapshots since the start of the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SnapshotCounters {
     /// Taken by this node.
     pub taken: u64,

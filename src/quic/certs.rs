@@ -61,6 +61,7 @@ const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
 /// Why certificates could not be issued. The text says what to do.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum CertsError {
     /// A label or client name is not 1 to 63 lower-case letters, digits and hyphens.
     #[error("`{0}` is not a valid name: use 1 to 63 lower-case letters, digits and hyphens")]

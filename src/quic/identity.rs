@@ -71,6 +71,7 @@ pub struct Identity {
 
 /// Why a certificate gives no valid identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum IdentityError {
     /// The certificate cannot be read.
     #[error("the certificate cannot be read")]

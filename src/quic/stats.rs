@@ -12,6 +12,7 @@ use crate::wire::Kind;
 
 /// One live connection, for metrics and `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerTransportStats {
     /// The replica at the other end.
     pub peer: ReplicaId,
@@ -61,6 +62,7 @@ pub struct PeerTransportStats {
 
 /// The connections of one class that this node dials to a peer. Counts are since the node started.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DialledClass {
     /// The class of the connection.
     pub class: LinkClass,
@@ -76,6 +78,7 @@ pub struct DialledClass {
 
 /// Frames of one kind to and from a peer since the node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FrameCount {
     /// The kind's name, as in the metrics.
     pub kind: &'static str,
@@ -87,6 +90,7 @@ pub struct FrameCount {
 
 /// The connections between this node and one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerTransport {
     /// The connections that this node dials, by class. It is empty for a node that never had a connection.
     pub dialled: Vec<DialledClass>,

@@ -42,6 +42,7 @@ use crate::wire::{CloseCode, Kind, SECOND_LIFE_RETRY, addresses_fit};
 
 /// Why a transport did not start.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransportError {
     /// Cannot listen on the address.
     #[error("cannot listen on UDP {address}: {source}; stop what uses it or choose another")]

@@ -8,6 +8,7 @@ use crate::types::Micros;
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Report {
     /// Events handled.
     pub events: u64,

@@ -72,6 +72,7 @@ pub struct CommandError {
 ///
 /// A state machine returns this error. The restore of a backup fails with `backup::RestoreError`.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// Reading it failed.
     #[error("the snapshot cannot be read: {0}")]

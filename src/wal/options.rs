@@ -197,6 +197,7 @@ impl LogOptions {
 
 /// Counters since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LogCounters {
     /// Syncs of log data that returned without error.
     pub syncs: u64,

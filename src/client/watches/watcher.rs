@@ -91,6 +91,7 @@ pub enum MachineNews {
 
 /// Why a watch ended.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchFailure {
     /// No node still has all changes after the requested index. Start again from the state: [`WatchFrom::State`].
     #[error("changes are only available after index {oldest}")]

@@ -393,6 +393,7 @@ fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
 /// Why a session's command has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("command {seq} of the session: {cause}")]
+#[non_exhaustive]
 pub struct SessionError {
     /// The command's number, for sending it again.
     pub seq: u64,

@@ -8,6 +8,7 @@ use crate::wal::{Damage, OpenError};
 
 /// Why recovery failed. The message says what to do. The old directory is unchanged, and no new one was created.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RecoverError {
     /// The log cannot be opened.
     #[error(transparent)]

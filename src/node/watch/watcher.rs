@@ -56,6 +56,7 @@ pub struct WatchOptions {
 
 /// Why a watch cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     /// This node has dropped some changes after the index.
     #[error("changes are available after index {oldest} only: read the state and watch from there")]

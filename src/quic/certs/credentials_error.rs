@@ -7,6 +7,7 @@ use crate::quic::identity::IdentityError;
 
 /// Why credentials cannot be used. The text says what to do.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum CredentialsError {
     /// A file cannot be read.
     #[error(

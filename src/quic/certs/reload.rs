@@ -32,6 +32,7 @@ const CLOCK_STEP_S: u64 = 60;
 
 /// Why a transport refused new credentials; the old ones stay in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReloadError {
     /// The credentials belong to another node or cluster.
     #[error(
@@ -53,6 +54,7 @@ pub enum ReloadError {
 
 /// What a reload of credentials did to the connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReloadReport {
     /// The generation of credentials now in force; the first one is 1.
     pub generation: u64,
