@@ -95,6 +95,10 @@ pub enum ProposeError {
     /// The command's session refuses it.
     #[error(transparent)]
     Session(#[from] SessionRefusal),
+    /// The command was applied, exactly once. Either it was repeated in a session that has not kept its response, or it
+    /// was forwarded, and this node has not applied it in time.
+    #[error("the command was applied, but this node does not have its response")]
+    AnswerNotKept,
 }
 
 /// A limit at which a leader refuses proposals. Each has a retry delay of its own: a forwarded refusal carries only the
@@ -181,17 +185,12 @@ pub enum SessionRefusal {
         /// How many numbers it accepts from there on.
         window: u64,
     },
-    /// An earlier attempt was applied, exactly once, and its response was not kept: it was too large, or the state
-    /// machine does not encode responses. Also outside a session, a follower reports this for a forwarded command that
-    /// the leader has applied and it has not.
-    #[error("the command was applied, but this node does not have its response")]
-    AnswerNotKept,
 }
 
 impl ProposeError {
     /// Whether the command certainly entered the log, so that later commands of its pipeline may follow it.
     pub(crate) fn keeps_order(&self) -> bool {
-        matches!(self, Self::Session(_))
+        matches!(self, Self::Session(_) | Self::AnswerNotKept)
     }
 
     /// Whether the command may have taken effect.
@@ -210,7 +209,7 @@ impl ProposeError {
     pub(crate) fn certainty_of_attempt(&self) -> Certainty {
         match self {
             Self::Unknown { .. } => Certainty::Unknown,
-            Self::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,
+            Self::AnswerNotKept => Certainty::Applied,
             _ => Certainty::NotApplied,
         }
     }
@@ -365,7 +364,7 @@ impl From<ProposeError> for ForwardOutcome {
             ProposeError::Session(SessionRefusal::Expired) => Self::SessionExpired,
             ProposeError::Session(SessionRefusal::Stale { floor }) => Self::SessionStale { floor },
             ProposeError::Session(SessionRefusal::TooFarAhead { floor, window }) => Self::SessionFull { floor, window },
-            ProposeError::Session(SessionRefusal::AnswerNotKept) => Self::AnswerNotKept,
+            ProposeError::AnswerNotKept => Self::AnswerNotKept,
         }
     }
 }
@@ -375,7 +374,7 @@ impl From<ForwardOutcome> for ProposeError {
         use ForwardOutcome as Of;
         match outcome {
             // A response is an error only for a caller that expects none.
-            Of::Applied { .. } | Of::AnswerNotKept => Self::Session(SessionRefusal::AnswerNotKept),
+            Of::Applied { .. } | Of::AnswerNotKept => Self::AnswerNotKept,
             Of::NotLeader { leader, term, endpoint } => {
                 Self::NotLeader(LeaderHint { node: (leader != 0).then_some(leader), endpoint, term })
             }

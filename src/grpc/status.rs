@@ -67,6 +67,12 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
             Outcome::NotAppended(NotAppended { why: error.to_string(), certainty: not_applied })
         }
         ProposeError::Session(refusal) => Outcome::SessionRefused(session_refused(refusal)),
+        ProposeError::AnswerNotKept => Outcome::SessionRefused(SessionRefused {
+            reason: "AnswerNotKept".to_owned(),
+            certainty: Certainty::Applied as i32,
+            message: error.to_string(),
+            ..SessionRefused::default()
+        }),
         ProposeError::ShuttingDown => replica_failed("the node is shutting down; ask another one".to_owned()),
         ProposeError::Failed(why) => {
             replica_failed(format!("the replica has failed: {why}; fix the cause, then restart the node"))
@@ -135,13 +141,12 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
 }
 
 /// The certainty is that of the whole command. This node cannot know the outcome of earlier attempts, except when the
-/// session has no room yet, or still remembers the command.
+/// session has no room yet.
 fn session_refused(refusal: SessionRefusal) -> SessionRefused {
     let (reason, floor, window, certainty) = match refusal {
         SessionRefusal::Expired => ("Expired", 0, 0, Certainty::Unknown),
         SessionRefusal::Stale { floor } => ("Stale", floor, 0, Certainty::Unknown),
         SessionRefusal::TooFarAhead { floor, window } => ("TooFarAhead", floor, window, Certainty::NotApplied),
-        SessionRefusal::AnswerNotKept => ("AnswerNotKept", 0, 0, Certainty::Applied),
     };
     SessionRefused {
         reason: reason.to_owned(),

@@ -75,7 +75,7 @@ pub struct ProposeOptions {
     /// its order on the way.
     ///
     /// The call returns once this node has applied the command too, so [`RaftNode::state`] has it. If the deadline or a
-    /// shutdown comes before that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept), whose
+    /// shutdown comes before that, the error is [`AnswerNotKept`](ProposeError::AnswerNotKept), whose
     /// certainty is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send
     /// its response ([`StateMachine::response_to_peer`]).
     ///

@@ -237,7 +237,7 @@ pub(crate) fn fate(result: &Result<RouterResponse, ProposeError>) -> String {
         Err(ProposeError::Session(SessionRefusal::TooFarAhead { floor, window })) => {
             format!("ahead:{floor}:{window}")
         }
-        Err(ProposeError::Session(SessionRefusal::AnswerNotKept)) => "not-kept".to_owned(),
+        Err(ProposeError::AnswerNotKept) => "not-kept".to_owned(),
         Err(other) => panic!("{other}"),
     }
 }

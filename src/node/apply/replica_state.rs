@@ -253,8 +253,7 @@ fn command<S: StateMachine>(
         Verdict::Apply => Ok(Ok(response)),
         Verdict::Repeat(answer) => {
             let response = answer.and_then(|answer| guarded("decode_response", || S::decode_response(&answer)).ok()?);
-            let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
-            Ok(response.map(Some).ok_or(not_kept))
+            Ok(response.map(Some).ok_or(ProposeError::AnswerNotKept))
         }
         Verdict::Refuse(why) => Ok(Err(why.into())),
     }

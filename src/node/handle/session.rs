@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
-use crate::error::{Certainty, ProposeError, SessionRefusal};
+use crate::error::{Certainty, ProposeError};
 use crate::node::DefaultStateMachine;
 use crate::node::context::NodeContext;
 use crate::node::proposal::UNANSWERED;
@@ -164,8 +164,8 @@ impl<S> RaftNode<S> {
     /// whose outcome is unknown, pass its number ([`SessionError::seq`]).
     ///
     /// An earlier handle may have sent any of the numbers that follow, so no error of this one has the certainty
-    /// `NotApplied`. Once its cause is [`SessionRefusal::Expired`] or [`SessionRefusal::Stale`], no further attempt can
-    /// settle the outcome.
+    /// `NotApplied`. Once its cause is [`Expired`](crate::SessionRefusal::Expired) or
+    /// [`Stale`](crate::SessionRefusal::Stale), no further attempt can settle the outcome.
     pub fn resume_session(&self, session: LogIndex, next: u64) -> Session<S>
     where
         S: StateMachine,
@@ -384,7 +384,7 @@ impl<S: StateMachine> Session<S> {
 /// of which a refusal tells nothing.
 fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
     match last {
-        ProposeError::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,
+        ProposeError::AnswerNotKept => Certainty::Applied,
         _ if unknown => Certainty::Unknown,
         _ => last.certainty_of_attempt(),
     }
@@ -423,11 +423,11 @@ mod tests {
     #[test]
     fn a_refusal_after_an_unknown_outcome_does_not_make_it_certain() {
         let unknown = ProposeError::Unknown { index: 5, term: 2 };
-        let refused = ProposeError::Session(SessionRefusal::Expired);
+        let refused = ProposeError::Session(crate::SessionRefusal::Expired);
         assert_eq!(certainty(&refused, false), Certainty::NotApplied);
         assert_eq!(certainty(&refused, true), Certainty::Unknown);
         assert_eq!(certainty(&unknown, true), Certainty::Unknown);
-        let applied = ProposeError::Session(SessionRefusal::AnswerNotKept);
+        let applied = ProposeError::AnswerNotKept;
         assert_eq!(certainty(&applied, true), Certainty::Applied);
     }
 }

@@ -43,7 +43,7 @@ fn label<R>(result: &Result<R, ProposeError>, kind: fn(&R) -> ResponseKind) -> u
             ResponseKind::Unchanged => 1,
             ResponseKind::Rejected => 2,
         },
-        Err(ProposeError::Session(_)) => 3,
+        Err(ProposeError::Session(_) | ProposeError::AnswerNotKept) => 3,
         Err(ProposeError::Unknown { .. }) => 4,
         Err(ProposeError::NotLeader(_)) => 5,
         Err(ProposeError::Overloaded { .. }) => 6,

@@ -14,16 +14,13 @@ use bytes::Bytes;
 use super::pending::{Outcome, PendingProposal};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
-use crate::error::{ProposeError, SessionRefusal};
+use crate::error::ProposeError;
 use crate::network::ForwardOutcome;
 use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// Outcomes that are kept at most, if the leader's answers are slow.
 const KEPT: usize = 1 << 17;
-
-/// The command was applied, but not in time on this node.
-const NO_RESPONSE: ProposeError = ProposeError::Session(SessionRefusal::AnswerNotKept);
 
 /// Stands for a proposal that is on its way.
 #[derive(Clone, Copy, Debug)]
@@ -106,7 +103,7 @@ impl ForwardedProposals {
         if inner.stopped {
             inner.response_bytes = 0;
             for (proposal, _) in inner.waiting.drain(..) {
-                proposal.answer(Err(NO_RESPONSE));
+                proposal.answer(Err(ProposeError::AnswerNotKept));
             }
         }
 
@@ -169,7 +166,7 @@ impl ForwardedProposals {
                     if proposal.deadline > now {
                         inner.wait(proposal, response)
                     } else {
-                        proposal.answer(Err(NO_RESPONSE))
+                        proposal.answer(Err(ProposeError::AnswerNotKept))
                     }
                 }
             }
@@ -251,7 +248,7 @@ impl Inner {
         while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
             self.response_bytes -= response.len();
             let own = self.take_outcome(proposal.id.index);
-            let leaders = || self.read(&response).map(Some).ok_or(NO_RESPONSE);
+            let leaders = || self.read(&response).map(Some).ok_or(ProposeError::AnswerNotKept);
             proposal.answer(own.unwrap_or_else(leaders));
         }
     }
@@ -311,12 +308,12 @@ mod tests {
         assert!(sent_along.try_recv().is_err(), "it is not applied here");
 
         all.applied(5, [outcome(5)]);
-        assert_eq!(in_snapshot.try_recv(), Ok(Err(NO_RESPONSE)));
+        assert_eq!(in_snapshot.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
         assert_eq!(sent_along.try_recv(), Ok(Ok(40)));
         assert_eq!(later.try_recv(), Ok(Ok(50)));
 
         assert_eq!([all.expire(99), all.expire(100)], [100, Micros::MAX]);
-        assert_eq!(late.try_recv(), Ok(Err(NO_RESPONSE)));
+        assert_eq!(late.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
         assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
     }
 
@@ -329,7 +326,7 @@ mod tests {
             // A snapshot brings all entries but the last.
             all.applied(last, [(LogId::new(1, last), Ok(Some(AnyResponse::new(7_u64))))]);
             let told = waiting.map(|mut answer| answer.try_recv().expect("answered"));
-            assert_eq!(told, [Ok(0), Ok(0), Err(NO_RESPONSE), Ok(7)]);
+            assert_eq!(told, [Ok(0), Ok(0), Err(ProposeError::AnswerNotKept), Ok(7)]);
         }
     }
 
@@ -340,8 +337,8 @@ mod tests {
         let mut before = name(&all, tickets[0], 1, &[10]);
         all.stop();
         let mut after = name(&all, tickets[1], 2, &[20]);
-        assert_eq!(before.try_recv(), Ok(Err(NO_RESPONSE)));
-        assert_eq!(after.try_recv(), Ok(Err(NO_RESPONSE)));
+        assert_eq!(before.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
+        assert_eq!(after.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
         assert!(!all.any());
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::drivers::{Answer, Journal};
 use super::failures::Alone;
 use crate::entry::frame;
-use crate::error::{ProposeError, SessionRefusal};
+use crate::error::ProposeError;
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::context::NodeContext;
 use crate::node::proposal::envelope::encode;
@@ -87,7 +87,7 @@ impl World {
                 _ if index <= applied => Some(Ok(index as usize)),
                 _ if caller.deadline > now => None,
                 Stage::Appended => Some(Err(ProposeError::Unknown { index, term: 1 })),
-                Stage::Named => Some(Err(SessionRefusal::AnswerNotKept.into())),
+                Stage::Named => Some(Err(ProposeError::AnswerNotKept)),
             };
             let answer = caller.answer.try_recv().ok();
             assert_eq!(answer, expected, "seed {seed}, entry {index}");

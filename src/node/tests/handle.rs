@@ -10,7 +10,7 @@ use super::watching::at_once;
 use crate::config::limits;
 use crate::core::{Configuration, RaftRole};
 use crate::entry::frame;
-use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError, SessionRefusal};
+use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError};
 use crate::error::{LeadershipError, ReadError, TransferError, WaitError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::apply::applier::{Applier, ApplyJob};
@@ -157,7 +157,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     follow(&node, Some(2));
     let lost = || ProposeError::Unknown { index: 5, term: 1 };
     let full = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
-    let (late, not_kept) = (|| ProposeError::Deadline, SessionRefusal::AnswerNotKept);
+    let (late, not_kept) = (|| ProposeError::Deadline, || ProposeError::AnswerNotKept);
     let [nowhere, here, there] = [None, Some(2), Some(1)].map(|leader| move || not_leader(leader));
 
     let mut session = node.new_session(9);
@@ -165,7 +165,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
         (false, vec![lost(), full(70), there()], 80, Unknown),
         (false, vec![nowhere(), here(), there()], 20, NotApplied),
         (true, vec![there(), there(), late()], 20, NotApplied),
-        (true, vec![lost(), not_kept.into()], 10, Applied),
+        (true, vec![lost(), not_kept()], 10, Applied),
         (true, vec![full(61_000)], 0, NotApplied),
     ] {
         let (begun, seq) = (Instant::now(), session.next());
@@ -328,7 +328,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
     let (view, status) = (watch.current(), node.status());
     assert_eq!((view.role, view.leader), (RaftRole::Follower, None));
     assert!(status.stopping && at_once(leadership.ended()).is_some());
-    let not_kept = SessionRefusal::AnswerNotKept.into();
+    let not_kept = ProposeError::AnswerNotKept;
     assert_eq!(at_once(&mut forwarded), Some(Err(not_kept)));
     assert_eq!(at_once(&mut queued), Some(Err(ProposeError::ShuttingDown)));
     let answers: Vec<_> = answers.try_iter().collect();

@@ -350,12 +350,12 @@ fn outcome_of<R>(
 ) -> Result<AttemptOutcome<R>, String> {
     let refusal = match answer {
         Ok(response) => return Ok(AttemptOutcome::Applied(Some(response))),
+        Err(ProposeError::AnswerNotKept) => return Ok(AttemptOutcome::Applied(None)),
         Err(ProposeError::Session(refusal)) => refusal,
         Err(_) => return Ok(AttemptOutcome::Unknown),
     };
 
     match refusal {
-        SessionRefusal::AnswerNotKept => Ok(AttemptOutcome::Applied(None)),
         SessionRefusal::Expired if invariants.sessions.is_open(session) => {
             Err(format!("client_answers: a client was told that session {session} has expired"))
         }

@@ -10,7 +10,7 @@ use super::super::history::Outcome;
 use super::super::search::{Verdict, search};
 use super::super::{STEPS, replay};
 use super::*;
-use crate::error::{ProposeError, SessionRefusal};
+use crate::error::ProposeError;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
@@ -318,7 +318,7 @@ impl Rig {
 #[test]
 fn a_follower_is_held_to_each_certainty() {
     let response = || Ok(Some(AnyResponse::new(Answer::Done)));
-    let applied = || Err(SessionRefusal::AnswerNotKept.into());
+    let applied = || Err(ProposeError::AnswerNotKept);
     let refused = || Err(ProposeError::Deadline);
     let unknown = || Err(ProposeError::Unknown { index: 0, term: 0 });
     // The follower's own state stays empty.
