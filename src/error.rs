@@ -348,6 +348,18 @@ pub enum WaitError {
     Stopped,
 }
 
+/// Why [`RaftNode::take_snapshot`](crate::RaftNode::take_snapshot) has failed. The call is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SnapshotError {
+    /// The deadline passed.
+    #[error("the snapshot was not written in time; it may still be: see the node's status")]
+    Deadline,
+    /// The node has stopped or failed.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
 impl From<ProposeError> for ForwardOutcome {
     fn from(error: ProposeError) -> Self {
         match error {

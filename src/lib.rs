@@ -161,7 +161,7 @@ pub use core::{RaftCore, RaftRole};
 #[doc(inline)]
 pub use error::{
     Certainty, ChangeError, LeaderHint, LeadershipError, MembersError, ProposeError, ReadError, SessionRefusal,
-    StartError, TransferError, UpgradeError, WaitError,
+    SnapshotError, StartError, TransferError, UpgradeError, WaitError,
 };
 pub use labels::label_cluster;
 pub use network::RaftNetwork;

@@ -45,7 +45,7 @@ use super::proposal::proposer::Proposer;
 use super::status::NodeStatus;
 use super::versions::needed_by;
 use crate::core::RaftRole;
-use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};
+use crate::error::{LeaderHint, ProposeError, SnapshotError, TransferError, WaitError};
 #[cfg(feature = "grpc")]
 use crate::in_use::InUse;
 use crate::node::DefaultStateMachine;
@@ -579,7 +579,7 @@ impl<S> RaftNode<S> {
     ///
     /// # Errors
     /// If that takes longer than `deadline`, or the node has stopped.
-    pub async fn take_snapshot(&self, deadline: Duration) -> Result<LogId, WaitError> {
+    pub async fn take_snapshot(&self, deadline: Duration) -> Result<LogId, SnapshotError> {
         // There is no snapshot of an empty log: wait for the first entry.
         let wanted = self.applied_index().max(1);
         let taken = async {
@@ -589,7 +589,7 @@ impl<S> RaftNode<S> {
                     return Ok(last);
                 }
                 if status.stopping || status.failure.is_some() {
-                    return Err(WaitError::Stopped);
+                    return Err(SnapshotError::Stopped);
                 }
                 // Requested each time, since writing it may have failed.
                 self.context().inbox.request(Request::Snapshot(wanted));
@@ -597,8 +597,7 @@ impl<S> RaftNode<S> {
             }
         };
 
-        let late = || WaitError::Deadline { wanted, applied: self.status().snapshot.map_or(0, |last| last.index) };
-        tokio::time::timeout(deadline, taken).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(deadline, taken).await.unwrap_or(Err(SnapshotError::Deadline))
     }
 
     /// Subscribes to the events of this node. A listener that falls behind by more than 256 events is told how many

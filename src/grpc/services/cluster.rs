@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
-use crate::error::{ChangeError, TransferError, UpgradeError, WaitError};
+use crate::error::{ChangeError, SnapshotError, TransferError, UpgradeError};
 use crate::node::{AnyNode, ChangeOptions};
 use crate::proto::cluster_server::Cluster;
 use crate::proto::upgrade_server::Upgrade;
@@ -131,11 +131,8 @@ impl Cluster for ClusterService {
 
         tracing::info!("an operator requests a snapshot");
         let last = self.node.take_snapshot(timeout).await.map_err(|error| match error {
-            WaitError::Deadline { .. } => deadline_passed(
-                "the snapshot was not written in time; it may still be: see the node's status",
-                Certainty::Unknown,
-            ),
-            WaitError::Stopped => gone(&self.node),
+            SnapshotError::Deadline => deadline_passed(error.to_string(), Certainty::Unknown),
+            SnapshotError::Stopped => gone(&self.node),
         })?;
         Ok(Response::new(TriggerSnapshotResponse { index: last.index, term: last.term }))
     }

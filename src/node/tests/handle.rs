@@ -11,7 +11,7 @@ use crate::config::limits;
 use crate::core::{Configuration, RaftRole};
 use crate::entry::frame;
 use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError};
-use crate::error::{LeadershipError, ReadError, TransferError, WaitError};
+use crate::error::{LeadershipError, ReadError, SnapshotError, TransferError, WaitError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
@@ -295,7 +295,7 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     let all = node.status_of_all(MINUTE).await;
     assert!(all.iter().map(|status| status.node_id).eq([1, 2, 3]), "{all:?}");
     assert_eq!(begun.elapsed(), 3 * MINUTE);
-    assert_eq!(node.take_snapshot(MINUTE / 600).await.err(), late(1));
+    assert_eq!(node.take_snapshot(MINUTE / 600).await, Err(SnapshotError::Deadline));
     assert_eq!((node.leave().await, node.status().leaving), (Ok(None), true));
     follow(&node, Some(2));
     assert_eq!(node.leave().await, Err(TransferError::TimedOut));
@@ -334,7 +334,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
     let answers: Vec<_> = answers.try_iter().collect();
     assert_eq!(answers, [Err(Unsent), Ok(ForwardOutcome::ShuttingDown)]);
     assert_eq!(node.propose(NOOP).await, Err(ProposeError::ShuttingDown));
-    assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
+    assert_eq!(node.take_snapshot(MINUTE).await, Err(SnapshotError::Stopped));
     assert_eq!(node.skip_entry(1).await, Err(ChangeError::Stopped));
     assert_eq!(node.transfer_within(None, MINUTE).await, Err(TransferError::Stopped));
 }
@@ -474,7 +474,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     assert_eq!(at_once(taken), Some(Ok(LogId::new(1, 5))));
 
     context.published().failure = Some("it panicked".into());
-    assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
+    assert_eq!(node.take_snapshot(MINUTE).await, Err(SnapshotError::Stopped));
     // Only the state before the failure is left.
     context.typed_view::<Router>().current().hidden = true;
     assert_eq!(node.wait_applied(6, MINUTE).await.err(), Some(WaitError::Stopped));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conveyor_raft::WaitError;
+use conveyor_raft::SnapshotError;
 
 use super::site::{Draw, LIMIT, Site, ends};
 
@@ -17,7 +17,7 @@ pub(crate) async fn operate(site: Arc<Site>, mut draw: Draw) {
                 let taken = node.take_snapshot(LIMIT / 2);
                 match ends("a snapshot", taken).await {
                     Ok(last) => assert!(last.index >= wanted),
-                    Err(error) => assert_eq!(error, WaitError::Stopped),
+                    Err(error) => assert_eq!(error, SnapshotError::Stopped),
                 }
             }
             1 => {
