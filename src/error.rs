@@ -3,6 +3,7 @@
 use crate::config::ConfigError;
 pub use crate::core::{ChangeError, TransferError};
 use crate::network::ForwardOutcome;
+use crate::proto;
 use crate::state_machine::CommandError;
 use crate::types::{LogIndex, NodeId, Term};
 
@@ -26,8 +27,8 @@ pub enum StartError {
 
 /// Whether a proposal may have taken effect.
 ///
-/// The errors of an embedded node have this type. Those of gRPC calls and of the Rust client have
-/// [`proto::Certainty`](crate::proto::Certainty).
+/// The errors of gRPC calls and of the Rust client have a [`proto::Certainty`], which compares with this type and
+/// converts into it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
     /// The proposal has not taken effect and never will.
@@ -36,6 +37,23 @@ pub enum Certainty {
     Unknown,
     /// The proposal took effect exactly once; only its response is not available.
     Applied,
+}
+
+impl From<proto::Certainty> for Certainty {
+    /// A command that the router has rejected has not taken effect.
+    fn from(certainty: proto::Certainty) -> Self {
+        match certainty {
+            proto::Certainty::NotApplied | proto::Certainty::NoEffect => Self::NotApplied,
+            proto::Certainty::Unknown | proto::Certainty::Unspecified => Self::Unknown,
+            proto::Certainty::Applied => Self::Applied,
+        }
+    }
+}
+
+impl PartialEq<Certainty> for proto::Certainty {
+    fn eq(&self, other: &Certainty) -> bool {
+        Certainty::from(*self) == *other
+    }
 }
 
 /// The leader, as far as a node knows.

@@ -72,8 +72,8 @@ pub enum ClientError {
 impl ClientError {
     /// Whether the command may have taken effect, considering all attempts of the call.
     ///
-    /// This is [`proto::Certainty`](Certainty), which has `NoEffect` for a rejected command. It is not the
-    /// [`Certainty`](crate::Certainty) of the crate's root, which the calls of an embedded node return.
+    /// It compares with the [`Certainty`](crate::Certainty) of the crate's root, and converts into it. Only the
+    /// router's rejections have `NoEffect`, which is `NotApplied` there.
     pub fn certainty(&self) -> Certainty {
         match self {
             Self::Rejected(_) => Certainty::NoEffect,
@@ -84,6 +84,27 @@ impl ClientError {
             Self::Unknown { .. } => Certainty::Unknown,
             Self::AnswerNotKept => Certainty::Applied,
             Self::SessionOver { certainty, .. } => *certainty,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Certainty::{Applied, NotApplied, Unknown};
+
+    #[test]
+    fn the_certainty_compares_with_that_of_an_embedded_node() {
+        for (error, expected) in [
+            (ClientError::Deadline { why: String::new() }, NotApplied),
+            (ClientError::Rejected(Rejected::default()), NotApplied),
+            (ClientError::Unknown { why: String::new() }, Unknown),
+            (ClientError::SessionOver { why: String::new(), certainty: Certainty::Unspecified }, Unknown),
+            (ClientError::AnswerNotKept, Applied),
+        ] {
+            for certainty in [NotApplied, Unknown, Applied] {
+                assert_eq!(error.certainty() == certainty, certainty == expected, "{error}");
+            }
         }
     }
 }
