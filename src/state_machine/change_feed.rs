@@ -270,9 +270,10 @@ impl Changes {
         self.recorded.iter().map(|record| self.change(record))
     }
 
-    /// All changes but those that are still deferred.
-    pub(crate) fn encoded(&self) -> impl Iterator<Item = Change<'_>> {
-        self.recorded.iter().filter(|record| !record.is_deferred()).map(|record| self.change(record))
+    /// All changes but those that are still deferred, with their positions.
+    pub(crate) fn encoded(&self) -> impl Iterator<Item = (u32, Change<'_>)> {
+        let encoded = (0..).zip(&self.recorded).filter(|(_, record)| !record.is_deferred());
+        encoded.map(|(nth, record)| (nth, self.change(record)))
     }
 
     /// Whether there is a change at position `nth` that is still deferred.

@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 use super::segment::{History, Segment};
 use super::sync::{Mutex, MutexGuard, PoisonError};
-use super::topics::{Filter, NextSegment, TopicId, Topics};
+use super::topics::{Filter, NextSegment, Positions, TopicId, Topics};
 use crate::state_machine::Changes;
 use crate::types::{LogIndex, Micros};
 
@@ -42,7 +42,7 @@ pub(super) struct Cursor {
 pub(super) enum Next {
     /// Nothing. Everything up to this index and time was delivered.
     Nothing(LogIndex, Micros),
-    Segment(Segment),
+    Segment(Segment, Positions),
     /// The next changes were dropped.
     Behind,
     /// A snapshot replaced the state; there are no changes up to its index.
@@ -150,8 +150,8 @@ impl Feed {
         }
         match state.topics.take(cursor.topic, &mut cursor.at) {
             NextSegment::None => Next::Nothing(state.index, state.time_us),
-            NextSegment::Segment(number) => match state.history.get(number) {
-                Some(segment) => Next::Segment(segment),
+            NextSegment::Segment(number, positions) => match state.history.get(number) {
+                Some(segment) => Next::Segment(segment, positions),
                 None => Next::Behind,
             },
             NextSegment::Behind => Next::Behind,
@@ -196,7 +196,7 @@ impl Feed {
         match state.history.get(next) {
             Some(segment) => {
                 *number = Some(next + 1);
-                Next::Segment(segment)
+                Next::Segment(segment, None)
             }
             None => Next::Behind,
         }

@@ -51,7 +51,7 @@ impl Node {
             let found =
                 if replay { self.feed.replay(&mut cursor, &mut number, seen) } else { self.feed.take(&mut cursor) };
             match found {
-                Next::Segment(segment) => {
+                Next::Segment(segment, _) => {
                     for change in segment.iter() {
                         if change.index > seen {
                             assert_eq!(change.index, seen + 1, "a change is missing");

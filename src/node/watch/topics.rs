@@ -10,6 +10,12 @@ use tokio::sync::Notify;
 
 use crate::state_machine::{Cause, Change, Changes};
 
+/// A watcher searches a segment with up to this many changes, which is cheaper than a list of its own.
+const SEARCHED: usize = 32;
+
+/// The positions of a topic's changes in a segment, or `None` if the watcher has to search for them.
+pub(super) type Positions = Option<Arc<[u32]>>;
+
 /// What a watcher receives.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Filter {
@@ -65,11 +71,14 @@ pub(super) struct Topic {
     bytes: usize,
     /// Bytes for this topic in the segment that is being published.
     fresh: usize,
+    /// The positions of those changes, unless the segment is short.
+    fresh_positions: Vec<u32>,
 }
 
 /// A segment that some watchers have not taken.
 struct Waiting {
     segment: u64,
+    positions: Positions,
     bytes: usize,
     watchers: usize,
 }
@@ -77,7 +86,7 @@ struct Waiting {
 /// What comes next in a topic.
 pub(super) enum NextSegment {
     None,
-    Segment(u64),
+    Segment(u64, Positions),
     /// The next segment was dropped.
     Behind,
 }
@@ -151,6 +160,7 @@ impl Topics {
             cleared: 0,
             bytes: 0,
             fresh: 0,
+            fresh_positions: Vec::new(),
         };
         self.topics.insert(id, topic);
         self.by_filter.insert(filter.clone(), id);
@@ -203,7 +213,8 @@ impl Topics {
         if self.with_deferred > 0 {
             changes.encode_deferred();
         }
-        for change in changes.encoded() {
+        let is_long = changes.len() > SEARCHED;
+        for (nth, change) in changes.encoded() {
             let key = change.key.as_bytes();
             let size = 1 + key.len() + change.value.map_or(0, |value| value.len());
             for &length in self.lengths.range(..=key.len()).map(|(length, _)| length) {
@@ -221,6 +232,9 @@ impl Topics {
                         self.touched.push(*id);
                     }
                     topic.fresh += size;
+                    if is_long {
+                        topic.fresh_positions.push(nth);
+                    }
                 }
             }
         }
@@ -288,8 +302,10 @@ impl Topics {
 impl Topic {
     fn push(&mut self, segment: u64, most: usize) {
         let bytes = std::mem::take(&mut self.fresh);
+        let positions = std::mem::take(&mut self.fresh_positions);
+        let positions = (!positions.is_empty()).then(|| positions.into());
         self.bytes += bytes;
-        self.waiting.push_back(Waiting { segment, bytes, watchers: self.watchers });
+        self.waiting.push_back(Waiting { segment, positions, bytes, watchers: self.watchers });
         // A single segment never makes a watcher fall behind, however large it is.
         while self.bytes > most && self.waiting.len() > 1 {
             self.pop();
@@ -312,9 +328,9 @@ impl Topic {
         };
         *position += 1;
         waiting.watchers -= 1;
-        let segment = waiting.segment;
+        let next = NextSegment::Segment(waiting.segment, waiting.positions.clone());
         self.forget_taken();
-        NextSegment::Segment(segment)
+        next
     }
 
     /// A watcher at `position` takes nothing more.
@@ -356,7 +372,7 @@ mod tests {
     fn take(topics: &mut Topics, (id, position): &mut (TopicId, u64)) -> Option<u64> {
         match topics.take(*id, position) {
             NextSegment::None => None,
-            NextSegment::Segment(number) => Some(number),
+            NextSegment::Segment(number, _) => Some(number),
             NextSegment::Behind => panic!("behind"),
         }
     }
@@ -390,6 +406,16 @@ mod tests {
         let woken = topics.publish(8, &mut changes(&["/r/1"]), 1000);
         assert_eq!((woken.len(), take(&mut topics, &mut all)), (1, None));
         assert_eq!(take(&mut topics, &mut renewals), Some(8));
+    }
+
+    #[test]
+    fn a_watcher_of_a_long_segment_is_given_only_its_own_changes() {
+        let mut topics = Topics::default();
+        let (id, mut position) = join(&mut topics, &["/a/07", "/a/99", "/r"], false);
+        let keys = Vec::from_iter((0..100).map(|key| format!("/a/{key:02}")).chain(["/r".to_owned()]));
+        topics.publish(0, &mut changes(&Vec::from_iter(keys.iter().map(String::as_str))), 1000);
+        let next = topics.take(id, &mut position);
+        assert!(matches!(next, NextSegment::Segment(0, Some(own)) if *own == [7, 99]));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::blocking::block_within;
 use super::feed::{Cursor, Next};
 use super::segment::Segment;
-use super::topics::Filter;
+use super::topics::{Filter, Positions};
 use crate::config::limits;
 use crate::node::DefaultStateMachine;
 use crate::node::apply::applied::Applied;
@@ -161,7 +161,7 @@ pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     cursor: Cursor,
     phase: Phase<S>,
     /// The segment that is being delivered, and the next position in it.
-    segment: Option<(Segment, usize)>,
+    segment: Option<(Segment, Positions, usize)>,
     /// Everything up to here was delivered.
     seen: LogIndex,
     /// Log time there or later.
@@ -462,7 +462,7 @@ impl<S: StateMachine> StateWatch<S> {
                 Phase::Failed => return Err(WatchEnded::Stopped { resume_from: None }),
             };
             match next {
-                Next::Segment(segment) => self.segment = Some((segment, 0)),
+                Next::Segment(segment, positions) => self.segment = Some((segment, positions, 0)),
                 Next::Behind => {
                     self.context.metrics.watches_behind.increment(1);
                     let resume_from = self.resume_from();
@@ -518,15 +518,17 @@ impl<S: StateMachine> StateWatch<S> {
 
     /// The next entry of the present segment with watched changes that were not delivered.
     fn next_entry(&mut self) -> Option<ChangedEntry> {
-        let (segment, nth) = self.segment.as_mut()?;
+        let (segment, positions, done) = self.segment.as_mut()?;
+        let position = |done: usize| positions.as_ref().map_or(Some(done), |own| Some(*own.get(done)? as usize));
 
         let mut which = Vec::new();
         let mut at = None;
-        loop {
-            while !self.filter.deferred && segment.is_deferred(*nth) {
-                *nth += 1;
+        while let Some(nth) = position(*done) {
+            if !self.filter.deferred && segment.is_deferred(nth) {
+                *done += 1;
+                continue;
             }
-            let Some(change) = segment.get(*nth) else {
+            let Some(change) = segment.get(nth) else {
                 break;
             };
             if at.is_some_and(|(index, _)| index != change.index) {
@@ -534,9 +536,9 @@ impl<S: StateMachine> StateWatch<S> {
             }
             if change.index > self.seen && self.filter.matches(&change) {
                 at = Some((change.index, change.time_us));
-                which.push(*nth as u32);
+                which.push(nth as u32);
             }
-            *nth += 1;
+            *done += 1;
         }
 
         let Some((index, time_us)) = at else {

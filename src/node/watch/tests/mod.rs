@@ -195,7 +195,7 @@ fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
         let feed = &alone.context.feed;
         let mut cursor = feed.join(&topics::Filter::new(&[], false, &[]));
         let deferred = [0, 3].map(|after| match feed.replay(&mut cursor, &mut None, after) {
-            feed::Next::Segment(segment) => segment.is_deferred(0),
+            feed::Next::Segment(segment, _) => segment.is_deferred(0),
             _ => panic!("no segment after {after}"),
         });
         assert_eq!(deferred, [prefix == "/sidecars/", true], "{prefix}");
