@@ -97,7 +97,8 @@ pub struct Budgets {
     /// Proposals waiting to be appended, and as many linearizable reads waiting for their index. 1 to
     /// 1,048,576, by default 65,536.
     pub queued: usize,
-    /// Bytes appended as leader and not yet committed. 8 MiB to 1 GiB, by default 64 MiB.
+    /// Bytes appended as leader and not yet committed. 256 KiB to 1 GiB, by default 64 MiB. A larger command is
+    /// appended when nothing else is uncommitted.
     pub uncommitted_bytes: usize,
     /// Bytes of changes kept for watchers that resume. At least `watch_behind_bytes`, by default 64 MiB.
     pub watch_history_bytes: usize,
@@ -139,7 +140,7 @@ impl Budgets {
         let behind = self.watch_behind_bytes;
         within("queued", self.queued, 1, 1 << 20)?;
         let uncommitted = self.uncommitted_bytes;
-        within("uncommitted_bytes", uncommitted, 8 << 20, 1 << 30)?;
+        within("uncommitted_bytes", uncommitted, limits::MIN_UNCOMMITTED, 1 << 30)?;
         within("watch_behind_bytes", behind, 4 << 20, usize::MAX)?;
         let history = self.watch_history_bytes;
         within("watch_history_bytes", history, behind, usize::MAX)
@@ -392,6 +393,8 @@ pub mod limits {
     pub(crate) const MAX_INFLIGHT_APPENDS: usize = 64;
     /// Bytes of proposals appended and not yet committed; more are refused as overload.
     pub(crate) const MAX_UNCOMMITTED: usize = 64 << 20;
+    /// The least value that this budget may be set to.
+    pub(crate) const MIN_UNCOMMITTED: usize = 256 << 10;
     /// Largest chunk of a snapshot in a peer frame, bytes.
     pub const MAX_SNAPSHOT_CHUNK: usize = 256 << 10;
     /// Open client sessions; more are refused. Like the next four limits, it is a rule of the replicated state
@@ -449,7 +452,7 @@ mod tests {
         assert!(2 * crate::entry::frame_len(limits::MAX_ENTRY) <= 8 << 20);
         for (key, wrong) in [
             ("queued", Budgets { queued: 0, ..ok }),
-            ("uncommitted_bytes", Budgets { uncommitted_bytes: 1 << 20, ..ok }),
+            ("uncommitted_bytes", Budgets { uncommitted_bytes: 255 << 10, ..ok }),
             ("watch_behind_bytes", Budgets { watch_behind_bytes: 0, ..ok }),
             ("watch_history_bytes", Budgets { watch_behind_bytes: 65 << 20, ..ok }),
         ] {

@@ -157,11 +157,11 @@ impl Proposals {
         }
     }
 
-    /// Removes the oldest batch if it is committed at `commit`, and returns when it was appended.
-    fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
+    /// Removes the oldest batch if it is committed at `commit`.
+    fn pop_committed(&mut self, commit: LogIndex) -> Option<Uncommitted> {
         let batch = self.uncommitted.pop_front_if(|batch| batch.last <= commit)?;
         self.uncommitted_bytes -= batch.bytes;
-        Some(batch.appended)
+        Some(batch)
     }
 
     /// Stops counting the uncommitted entries, which are another leader's to commit or to drop.
@@ -172,10 +172,10 @@ impl Proposals {
 
     pub(super) fn committed(&mut self, context: &NodeContext, slow: &mut SlowCommits, now: Now, index: LogIndex) {
         self.traces.committed(&context.pending, index);
-        while let Some(appended) = self.pop_committed(index) {
-            let took = now.mono.saturating_sub(appended);
+        while let Some(batch) = self.pop_committed(index) {
+            let took = now.mono.saturating_sub(batch.appended);
             context.metrics.commits.record(took as f64 / 1e6);
-            slow.note_commit(took);
+            slow.note_commit(took, batch.bytes);
         }
     }
 
@@ -301,7 +301,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn room(&self) -> usize {
-        let budget = self.context.budgets.uncommitted_bytes.saturating_sub(self.proposals.uncommitted_bytes);
+        let limit = self.context.budgets.uncommitted_bytes;
+        let budget = match self.proposals.uncommitted_bytes {
+            // A command above the whole budget would otherwise never be appended.
+            0 => limit.max(self.proposals.queued.front().map_or(0, PendingProposal::frame_len)),
+            used => limit.saturating_sub(used),
+        };
         self.log.ready_bytes().min(budget)
     }
 

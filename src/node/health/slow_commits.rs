@@ -4,6 +4,7 @@
 //! renews its lease. A refusal that rests on a forecast would lose such commands, and others that would be in time.
 
 use super::subject::{Look, Subject, log_record};
+use crate::config::limits::MIN_UNCOMMITTED;
 use crate::core::RaftCore;
 use crate::types::Micros;
 
@@ -17,6 +18,7 @@ const SAMPLES: u32 = 3;
 struct Line {
     is_slow: bool,
     wait: Micros,
+    bytes_per_second: u64,
 }
 
 /// Decides when the log says that commits are late. A second gives one sample, unless commands wait and none commits.
@@ -24,6 +26,9 @@ struct Line {
 pub(crate) struct SlowCommits {
     /// How long the newest committed command has waited, unless a sample has taken that.
     wait: Option<Micros>,
+    /// The bytes that were committed since the last sample, and the time of that.
+    bytes: u64,
+    sampled_at: Micros,
     next_sample: Micros,
     /// The newest samples in a row that were slow.
     slow_samples: u32,
@@ -31,10 +36,11 @@ pub(crate) struct SlowCommits {
 }
 
 impl SlowCommits {
-    /// Notes the time from the append of a command to its commit.
+    /// Notes the time from the append of these bytes to their commit.
     #[inline]
-    pub(crate) fn note_commit(&mut self, wait: Micros) {
+    pub(crate) fn note_commit(&mut self, wait: Micros, bytes: usize) {
         self.wait = Some(wait);
+        self.bytes += bytes as u64;
     }
 
     /// Takes a sample if one is due, and logs what is due. A node is idle if no command of its own awaits a commit.
@@ -45,7 +51,9 @@ impl SlowCommits {
 
         self.next_sample = now + SAMPLE_INTERVAL;
         if let Some(wait) = self.wait.take().or(is_idle.then_some(0)) {
-            self.judge(Look::of(core, now), wait);
+            let elapsed = now - std::mem::replace(&mut self.sampled_at, now);
+            let bytes_per_second = std::mem::take(&mut self.bytes) * 1_000_000 / elapsed.max(1);
+            self.judge(Look::of(core, now), wait, bytes_per_second);
         }
 
         let Some(record) = self.subject.take_due(now) else {
@@ -54,29 +62,31 @@ impl SlowCommits {
         let node = core.me().node;
         let commit_ms = record.line.wait / 1000;
         if record.line.is_slow {
+            let budget = record.line.bytes_per_second.max(MIN_UNCOMMITTED as u64);
             log_record!(
                 warn,
                 module_path!(),
                 record,
                 [node, commit_ms],
                 "this leader commits late: a command waits {commit_ms} ms in the log, so its call may end as unknown. \
-                 The links or disks do not carry the load, so send less at once"
+                 The links or disks do not carry the load, so send less at once, or have the excess refused with \
+                 `limits.uncommitted_bytes = {budget}`"
             );
         } else {
             log_record!(info, module_path!(), record, [node, commit_ms], "this leader no longer commits late");
         }
     }
 
-    fn judge(&mut self, look: Look, wait: Micros) {
+    fn judge(&mut self, look: Look, wait: Micros, bytes_per_second: u64) {
         let was_slow = self.slow_samples >= SAMPLES;
         let least = if was_slow { SLOW / 2 } else { SLOW };
         self.slow_samples = if wait >= least { self.slow_samples.saturating_add(1) } else { 0 };
 
         let is_slow = self.slow_samples >= SAMPLES;
         if is_slow {
-            self.subject.fault(look, Line { is_slow, wait }, !was_slow);
+            self.subject.fault(look, Line { is_slow, wait, bytes_per_second }, !was_slow);
         } else if was_slow {
-            self.subject.change(look, Line { is_slow, wait });
+            self.subject.change(look, Line { is_slow, wait, bytes_per_second });
         }
     }
 }

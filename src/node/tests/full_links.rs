@@ -60,9 +60,41 @@ fn a_leader_warns_while_its_links_carry_less_than_the_callers_bring() {
     };
 
     assert_lines(&lines_after(20, 6), &[]);
-    assert_lines(&lines_after(40, 12), &[&[LATE, &format!("node={leader} commit_ms=")]]);
+    assert_lines(&lines_after(40, 12), &[&[LATE, &format!("node={leader} commit_ms="), "uncommitted_bytes = 262144`"]]);
     let lines = lines_after(2, 30);
     assert!(lines.last().is_some_and(|line| line.contains(IN_TIME)), "{lines:#?}");
+}
+
+#[test]
+fn the_warning_names_a_budget_of_about_a_second_of_the_links() {
+    let (mut drivers, leader) = narrow();
+    for node in 1..=3 {
+        drivers.node_mut(node).link = Some(Link::new(400_000));
+    }
+    let logged = Logged::at(LevelFilter::INFO);
+    write(&mut drivers, leader, 200, 8);
+
+    let line = take(&logged, &[LATE]).pop().expect("a warning");
+    let budget = line.split(['`', ' ']).skip_while(|word| *word != "limits.uncommitted_bytes").nth(2);
+    let budget: u64 = budget.and_then(|budget| budget.parse().ok()).expect(&line);
+    assert!((300_000..=500_000).contains(&budget), "{line}");
+}
+
+#[cfg(feature = "testing")]
+#[tokio::test]
+async fn a_command_above_the_whole_budget_is_appended_alone() {
+    use crate::testing::TestCluster;
+    use crate::{Budgets, ProposeOptions, RaftNode};
+
+    let budgets = Budgets { uncommitted_bytes: 256 << 10, ..Budgets::default() };
+    let builder = move |config| RaftNode::builder(config).budgets(budgets);
+    let cluster = TestCluster::start_with(3, builder, |_| super::drivers::Journal::default()).await;
+    cluster.leader().await;
+
+    let options = ProposeOptions { forward: true, deadline: Some(std::time::Duration::from_secs(60)) };
+    for node in cluster.nodes() {
+        node.propose_once_with("x".repeat(600 << 10), options).await.expect("applied");
+    }
 }
 
 #[test]

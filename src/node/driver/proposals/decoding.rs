@@ -157,7 +157,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
 
         let budgets = &self.context.budgets;
-        if decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes {
+        let exceeds_bytes = !decoding.waiting.is_empty() && decoding.bytes + len > budgets.uncommitted_bytes;
+        if decoding.waiting.len() >= budgets.queued || exceeds_bytes {
             proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
             return None;
         }
