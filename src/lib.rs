@@ -187,7 +187,7 @@ pub use wal::LogStorage;
 
 #[cfg(feature = "grpc")]
 pub use grpc::BackupServiceImpl;
-// For the `main` of `conveyor-raft`. These are no part of the API.
+// For the `main` of `conveyor-raft`. This is no part of the API.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use {commands::run_program, os::heap::own_heap};
+pub use commands::run_program;

@@ -14,9 +14,9 @@ const STATE_DIVISOR: u64 = 32;
 
 static IS_OWN: AtomicBool = AtomicBool::new(false);
 
-/// Declares that the process has no host, whose threads a trim would hold up. Its nodes then trim with any state.
-#[cfg(feature = "cli")]
-pub fn own_heap() {
+/// Declares that the process exists for its node, which then trims with any state.
+#[cfg(feature = "server")]
+pub(crate) fn own_heap() {
     IS_OWN.store(true, Ordering::Relaxed);
 }
 

@@ -47,8 +47,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// `all_commands` adds the other commands of that program.
     ///
     /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber.
-    /// `serve` also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these
-    /// things to yourself, use [`start`](Self::start).
+    /// `serve` also raises the limit of open files, has glibc return freed memory, stops on SIGTERM and Ctrl-C, and
+    /// reloads on SIGHUP. To keep these things to yourself, use [`start`](Self::start).
     ///
     /// The runtime of `serve` has a worker for each core, or as many as `TOKIO_WORKER_THREADS` says, but at most a
     /// third of the threads that the process can start. `serve` exits with 1 if it had to

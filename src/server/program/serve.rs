@@ -16,6 +16,7 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
     logging::init(filter, config.log.format)?;
     runtime::warn_of_missing_workers();
     raise_open_files();
+    crate::os::heap::own_heap();
 
     // Installed before anything is open, so that an early SIGTERM also closes cleanly.
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
