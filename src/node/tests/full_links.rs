@@ -84,16 +84,16 @@ fn the_warning_names_a_budget_of_about_a_second_of_the_links() {
 #[tokio::test]
 async fn a_command_above_the_whole_budget_is_appended_alone() {
     use crate::testing::TestCluster;
-    use crate::{Budgets, ProposeOptions, RaftNode};
+    use crate::{Budgets, RaftNode};
 
     let budgets = Budgets { uncommitted_bytes: 256 << 10, ..Budgets::default() };
     let builder = move |config| RaftNode::builder(config).budgets(budgets);
     let cluster = TestCluster::start_with(3, builder, |_| super::drivers::Journal::default()).await;
     cluster.leader().await;
 
-    let options = ProposeOptions { forward: true, deadline: Some(std::time::Duration::from_secs(60)) };
+    let patient = std::time::Duration::from_secs(60);
     for node in cluster.nodes() {
-        node.propose_once_with("x".repeat(600 << 10), options).await.expect("applied");
+        node.propose_once_within("x".repeat(600 << 10), patient).await.expect("applied");
     }
 }
 
