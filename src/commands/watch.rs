@@ -61,6 +61,10 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "INDEX")]
     from: Option<u64>,
 
+    /// For a service's journal: leave out the keys up to this one, which must start with the only --prefix
+    #[arg(long, value_name = "KEY", requires = "prefixes")]
+    after_key: Option<String>,
+
     /// Include heartbeats and lease renewals
     #[arg(long)]
     renewals: bool,
@@ -112,8 +116,9 @@ async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(
         prefixes: args.prefixes,
         from: args.from.map_or(WatchFrom::State, WatchFrom::After),
         renewals: args.renewals,
+        after_key: args.after_key,
     };
-    let mut source = match knows_router {
+    let mut source = match knows_router && options.after_key.is_none() {
         true => Source::Router(client.cluster.watch(options.clone())),
         false => Source::Machine(client.cluster.watch_machine(options.clone())),
     };

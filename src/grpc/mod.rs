@@ -37,7 +37,7 @@ mod identity;
 #[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
-mod queries;
+pub(crate) mod queries;
 #[cfg(feature = "grpc")]
 mod refusal_size;
 #[cfg(feature = "grpc")]
@@ -83,6 +83,8 @@ pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
 pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
 /// The method for watches of any state machine but the router.
 pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";
+/// The method for watches that begin behind a key. An older node would ignore a further field of [`WATCH_STREAM`].
+pub(crate) const WATCH_AFTER_KEY: &str = "/conveyor.raft.v1.MachineStreams/WatchAfterKey";
 /// The metadata in which a typed client names the newest version of its state machine.
 pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";
 /// The metadata by which a client says that it has converted its commands or its query from JSON.

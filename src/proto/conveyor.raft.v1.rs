@@ -10447,7 +10447,8 @@ pub mod machine_commands_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.MachineCommands", "Submit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Opens a session, which expires after ten idle minutes. Safe to retry.
+        /// Opens a session, which expires after ten idle minutes. Safe to retry. If the service stamps commands, the
+        /// session's number takes all 64 bits, and every other caller finds the session expired.
         pub async fn open_session(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenSessionRequest>,
@@ -10556,7 +10557,8 @@ pub mod machine_commands_server {
             tonic::Response<super::MachineProposeResponse>,
             tonic::Status,
         >;
-        /// Opens a session, which expires after ten idle minutes. Safe to retry.
+        /// Opens a session, which expires after ten idle minutes. Safe to retry. If the service stamps commands, the
+        /// session's number takes all 64 bits, and every other caller finds the session expired.
         async fn open_session(
             &self,
             request: tonic::Request<super::OpenSessionRequest>,
@@ -10879,6 +10881,26 @@ pub mod machine_commands_server {
     pub const SERVICE_NAME: &str = "conveyor.raft.v1.MachineCommands";
     impl<T> tonic::server::NamedService for MachineCommandsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchAfterKeyRequest {
+    /// It must have exactly one prefix.
+    #[prost(message, optional, tag = "1")]
+    pub watch: ::core::option::Option<WatchRequest>,
+    /// It must start with that prefix. The state machine has to list its records in the order of their keys.
+    #[prost(string, tag = "2")]
+    pub after_key: ::prost::alloc::string::String,
+}
+impl ::prost::Name for WatchAfterKeyRequest {
+    const NAME: &'static str = "WatchAfterKeyRequest";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.WatchAfterKeyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.WatchAfterKeyRequest".into()
     }
 }
 #[derive(serde::Serialize)]
@@ -11392,6 +11414,33 @@ pub mod machine_streams_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// As Watch, without the records and changes up to a key. A node of a release before 0.2.0 answers UNIMPLEMENTED.
+        pub async fn watch_after_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchAfterKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::MachineWatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.MachineStreams/WatchAfterKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("conveyor.raft.v1.MachineStreams", "WatchAfterKey"),
+                );
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -11442,6 +11491,20 @@ pub mod machine_streams_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Server streaming response type for the WatchAfterKey method.
+        type WatchAfterKeyStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::MachineWatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// As Watch, without the records and changes up to a key. A node of a release before 0.2.0 answers UNIMPLEMENTED.
+        async fn watch_after_key(
+            &self,
+            request: tonic::Request<super::WatchAfterKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::WatchAfterKeyStream>,
+            tonic::Status,
+        >;
     }
     /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
     /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
@@ -11648,6 +11711,53 @@ pub mod machine_streams_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conveyor.raft.v1.MachineStreams/WatchAfterKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchAfterKeySvc<T: MachineStreams>(pub Arc<T>);
+                    impl<
+                        T: MachineStreams,
+                    > tonic::server::ServerStreamingService<super::WatchAfterKeyRequest>
+                    for WatchAfterKeySvc<T> {
+                        type Response = super::MachineWatchResponse;
+                        type ResponseStream = T::WatchAfterKeyStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchAfterKeyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MachineStreams>::watch_after_key(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchAfterKeySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

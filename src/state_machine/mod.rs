@@ -300,7 +300,9 @@ pub trait StateMachine: Send + 'static {
     /// Lists the existing records, which a new watcher receives before any change.
     ///
     /// This method visits the records whose keys begin with `prefix` and come after the key `after`, until `visit`
-    /// returns `false`. Any order will do, provided that it is always the same.
+    /// returns `false`. Any order will do, provided that it is always the same. But a watch that
+    /// [begins behind a key](crate::WatchOptions::after_key) needs the order of the keys, and its `after` may be any text
+    /// that starts with `prefix`.
     ///
     /// ```
     /// # use std::collections::BTreeMap;

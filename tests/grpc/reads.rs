@@ -360,7 +360,7 @@ async fn a_watch_carries_the_records_and_changes_of_the_nodes_own_feed() {
     assert_eq!(keys, [("/services/s".to_owned(), true)]);
     assert!(state.index >= first.index && (first.time_ms..first.time_ms + 60_000).contains(&state.time_ms));
     let from = WatchFrom::After(state.index);
-    let mut own = one.node.watch_with(WatchOptions { prefixes, from, renewals }).expect("a watch");
+    let mut own = one.node.watch_with(WatchOptions { prefixes, from, renewals, after_key: None }).expect("a watch");
     let renew = RouterCommand::RenewLease { service_id: "s".into() };
     for command in [join, renew, RouterCommand::deregister_service("s")] {
         propose(&mut router, command).await.expect("applied");

@@ -22,10 +22,12 @@ use crate::client::connections::nodes::Nodes;
 use crate::client::error::ClientError;
 use crate::client::retry::NO_ANSWER;
 use crate::grpc::details::is_final;
-use crate::grpc::{WATCH_STREAM, at_least, detail, founding};
+use crate::grpc::{WATCH_AFTER_KEY, WATCH_STREAM, at_least, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::machine_watch_response::Event;
-use crate::proto::{Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchEndReason, WatchRequest};
+use crate::proto::{
+    Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchAfterKeyRequest, WatchEndReason, WatchRequest,
+};
 use crate::types::{Backoff, Incarnation};
 
 /// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
@@ -353,6 +355,7 @@ impl MachineWatcher {
         let nodes = self.links(is_wide);
         let endpoint = self.endpoint.clone();
         let method = self.method;
+        let after_key = self.options.after_key.clone();
         let ahead = if self.was_too_slow { ReadAhead::of_state() } else { ReadAhead::default() };
 
         self.attempt.spawn(async move {
@@ -361,7 +364,12 @@ impl MachineWatcher {
             }
 
             let (link, room) = link_with_room(&nodes, &endpoint).await.map_err(Status::unavailable)?;
-            let call = call_watch(link.channel(), method, request);
+            let call = async {
+                match after_key {
+                    None => call_watch(link.channel(), method, request).await,
+                    Some(key) => call_watch_after_key(link.channel(), request, key).await,
+                }
+            };
             let began = Instant::now();
             let response = await_node(&nodes, &endpoint, &link, began, call).await?;
             link.note_round_trip(began.elapsed());
@@ -515,10 +523,26 @@ impl MachineWatcher {
     }
 }
 
+async fn call_watch_after_key(
+    channel: Channel,
+    request: Request<WatchRequest>,
+    after_key: String,
+) -> Result<Response<Streaming<MachineWatchResponse>>, Status> {
+    let request = request.map(|watch| WatchAfterKeyRequest { watch: Some(watch), after_key });
+    call_watch(channel, WATCH_AFTER_KEY, request).await.map_err(|status| {
+        if status.code() != Code::Unimplemented {
+            return status;
+        }
+        // A node that lacks the method cannot name the cure.
+        let cure = "`after_key` needs a node of release 0.2.0 or later, with a state machine of your own";
+        Status::with_details(status.code(), format!("{}; {cure}", status.message()), status.details().to_vec().into())
+    })
+}
+
 async fn call_watch(
     channel: Channel,
     method: &'static str,
-    request: Request<WatchRequest>,
+    request: Request<impl Message + 'static>,
 ) -> Result<Response<Streaming<MachineWatchResponse>>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;

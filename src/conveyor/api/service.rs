@@ -73,7 +73,7 @@ impl RouterService {
         let in_use = node.budgets_in_use();
         Self {
             streams: CallStreams::new(node.untyped(), limits, closing.clone(), overload),
-            watches: Watches::new(&node, roles.clone(), limits, closing).with_cheap_views(),
+            watches: Watches::new(&node, limits, closing).with_cheap_views(),
             states: in_use.semaphore("states being sent", STATES),
             lists: Lists::new(in_use),
             node,
@@ -148,7 +148,8 @@ impl RouterService {
 
     /// Handles a call of `Watch`.
     pub(crate) async fn changes(&self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
-        self.watches.open(&self.node, request).await
+        self.roles.require(&request, Role::Reader)?;
+        self.watches.open(&self.node, watching::checked(request, watching::plain)?).await
     }
 
     /// Proposes commands in order, none after one that was not appended, and waits for all outcomes.

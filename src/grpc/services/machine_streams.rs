@@ -20,7 +20,7 @@ use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::query_stream::QueryStream;
 use super::sessions;
 use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
-use super::watch::Watches;
+use super::watch::{self as watching, Watches};
 use crate::error::ProposeError;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
@@ -33,7 +33,7 @@ use crate::grpc::server::metrics::MethodEntry;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
-use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_STREAM, founding};
+use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_AFTER_KEY, WATCH_STREAM, founding};
 use crate::proto::{MachineSubmitRequest, ReadAt, SubmitItem, machine_streams_server};
 use crate::types::Incarnation;
 
@@ -49,7 +49,7 @@ impl MachineStreams {
     ) -> Self {
         let labels = machine.node.labels();
         Self(Arc::new(Shared {
-            watches: Watches::new(&machine.node, machine.roles.clone(), limits, closing.clone()),
+            watches: Watches::new(&machine.node, limits, closing.clone()),
             streams: CallStreams::new(machine.node.clone(), limits, closing, overload),
             machine,
             max_message: limits.max_message_bytes,
@@ -84,8 +84,14 @@ impl MachineStreams {
         self.0.streams.open(queries, inbox)
     }
 
-    async fn watch(self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
+    async fn watch(
+        self,
+        request: Request<Bytes>,
+        decode: watching::Decode,
+    ) -> Result<Response<EncodedMessages>, Status> {
         let machine = &self.0.machine;
+        machine.roles.require(&request, Role::Reader)?;
+        let request = watching::checked(request, decode)?;
         (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await
     }
 }
@@ -111,8 +117,9 @@ impl Service<http::Request<Body>> for MachineStreams {
         let open = match request.uri().path() {
             SUBMIT_STREAM => Self::submit,
             READ_STREAM => Self::read,
-            WATCH_STREAM => {
-                let method = service_fn(move |request| service.clone().watch(request));
+            path @ (WATCH_STREAM | WATCH_AFTER_KEY) => {
+                let decode: watching::Decode = if path == WATCH_STREAM { watching::plain } else { watching::after_key };
+                let method = service_fn(move |request| service.clone().watch(request, decode));
                 return Box::pin(async move { Ok(grpc.server_streaming(method, request).await) });
             }
             _ => return Box::pin(ready(Ok(Status::unimplemented("").into_http()))),

@@ -7,13 +7,14 @@
 //! value, which the state machine has encoded and which is copied here.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use prost::Message;
+use prost::{DecodeError, Message};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
@@ -27,7 +28,8 @@ use crate::node::{
 use crate::proto::fields::FieldWriter;
 use crate::proto::watch_response::Told;
 use crate::proto::{
-    Certainty, Compacted, WatchCause, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset, WatchResponse,
+    Certainty, Compacted, WatchAfterKeyRequest, WatchCause, WatchEnd, WatchEndReason, WatchProgress, WatchRequest,
+    WatchReset, WatchResponse,
 };
 use crate::state_machine::{Cause, StateMachine};
 use crate::types::Incarnation;
@@ -35,9 +37,7 @@ use crate::types::Incarnation;
 use super::consistency::check_confirmed;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
-use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
-use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::status::{invalid, not_leader_now, overloaded, unread, unsupported};
 use crate::grpc::{at_least, founding};
@@ -59,11 +59,12 @@ type Sender = mpsc::Sender<Result<Vec<u8>, Status>>;
 /// The answer to a call of `Watch`.
 type Opened = Result<Response<EncodedMessages>, Status>;
 /// [`Watches::open`] for the state machine that the node has.
-pub(crate) type OpenWatch = for<'a> fn(&'a Watches, AnyNode, Request<Bytes>) -> BoxFuture<'a, Opened>;
+pub(crate) type OpenWatch = for<'a> fn(&'a Watches, AnyNode, Request<WatchOptions>) -> BoxFuture<'a, Opened>;
+/// Reads the request of one method.
+pub(crate) type Decode = fn(Bytes) -> Result<WatchOptions, DecodeError>;
 
 /// The watches of one edge.
 pub(crate) struct Watches {
-    roles: Roles,
     /// The budget of watches.
     permits: Arc<Semaphore>,
     /// The budget of views that a store does not share.
@@ -91,10 +92,9 @@ impl Permits {
 }
 
 impl Watches {
-    pub(crate) fn new<S>(node: &RaftNode<S>, roles: Roles, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
+    pub(crate) fn new<S>(node: &RaftNode<S>, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
         let most = limits.max_watches.min(Semaphore::MAX_PERMITS);
         Self {
-            roles,
             permits: node.budgets_in_use().semaphore("watches of clients", most),
             own_views: Arc::new(Semaphore::new(OWN_VIEWS)),
             closing,
@@ -114,23 +114,17 @@ impl Watches {
         if S::TELLS_CHANGES {
             |watches, node, request| Box::pin(async move { watches.open(&node.into_typed::<S>(), request).await })
         } else {
-            |watches, _, request| watches.refuse(&request, refused(&WatchError::NotTold))
+            |_, _, _| Box::pin(ready(Err(refused(&WatchError::NotTold))))
         }
     }
 
     /// Stands in for the [`opener`](Self::opener) unless the host serves watches.
-    pub(crate) fn not_served(&self, _: AnyNode, request: Request<Bytes>) -> BoxFuture<'_, Opened> {
-        self.refuse(&request, unsupported(NOT_SERVED))
+    pub(crate) fn not_served(&self, _: AnyNode, _: Request<WatchOptions>) -> BoxFuture<'_, Opened> {
+        Box::pin(ready(Err(unsupported(NOT_SERVED))))
     }
 
-    fn refuse(&self, request: &Request<Bytes>, why: Status) -> BoxFuture<'static, Opened> {
-        let allowed = self.roles.require(request, Role::Reader);
-        Box::pin(std::future::ready(allowed.and(Err(why))))
-    }
-
-    /// Handles a call of `Watch`.
-    pub(crate) async fn open<S: StateMachine>(&self, node: &RaftNode<S>, request: Request<Bytes>) -> Opened {
-        self.roles.require(&request, Role::Reader)?;
+    /// Begins a watch that its caller is allowed.
+    pub(crate) async fn open<S: StateMachine>(&self, node: &RaftNode<S>, request: Request<WatchOptions>) -> Opened {
         let deadline = Deadline::of(&request);
         reach_named_index(node, request.metadata(), deadline).await;
         let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
@@ -139,8 +133,7 @@ impl Watches {
             return Err(unread(&ReadError::Deadline, node));
         }
 
-        let (metadata, _, message) = request.into_parts();
-        let mut options = options(message)?;
+        let (metadata, _, mut options) = request.into_parts();
         let own_founding = node.founding();
         let is_reset = options.from != WatchFrom::State && names_other_founding(node, own_founding, &metadata)?;
         if is_reset {
@@ -211,14 +204,32 @@ async fn reach_named_index<S: StateMachine>(node: &RaftNode<S>, metadata: &Metad
     let _ = node.reach(options).await;
 }
 
-/// The options of an encoded request.
-fn options(message: Bytes) -> Result<WatchOptions, Status> {
-    let request = WatchRequest::decode(message).map_err(|error| invalid("message", error.to_string()))?;
-    Ok(WatchOptions {
+/// The request with its options, if these are valid.
+pub(crate) fn checked(request: Request<Bytes>, decode: Decode) -> Result<Request<WatchOptions>, Status> {
+    let (metadata, extensions, message) = request.into_parts();
+    let options = decode(message).map_err(|error| invalid("message", error.to_string()))?;
+    options.check().map_err(|error| refused(&error))?;
+    Ok(Request::from_parts(metadata, extensions, options))
+}
+
+/// Reads the request of `Watch`.
+pub(crate) fn plain(message: Bytes) -> Result<WatchOptions, DecodeError> {
+    Ok(options(WatchRequest::decode(message)?, None))
+}
+
+/// Reads the request of `WatchAfterKey`.
+pub(super) fn after_key(message: Bytes) -> Result<WatchOptions, DecodeError> {
+    let request = WatchAfterKeyRequest::decode(message)?;
+    Ok(options(request.watch.unwrap_or_default(), Some(request.after_key)))
+}
+
+fn options(request: WatchRequest, after_key: Option<String>) -> WatchOptions {
+    WatchOptions {
         prefixes: request.prefixes,
         from: request.from.map_or(WatchFrom::State, WatchFrom::After),
         renewals: request.renewals,
-    })
+        after_key,
+    }
 }
 
 /// Whether the caller's index belongs to the log of another cluster, so that it means nothing here.

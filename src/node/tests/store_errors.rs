@@ -127,7 +127,7 @@ impl Fixture {
 fn no_response_or_change_of_a_failed_attempt_gets_out() {
     // The attempts are abcd, a, bc, b and cd.
     let mut node = Fixture::new(|attempt, _| full_if([1, 3].contains(&attempt)));
-    let options = WatchOptions { prefixes: vec!["/".into()], from: WatchFrom::After(0), renewals: false };
+    let options = WatchOptions { prefixes: vec!["/".into()], from: WatchFrom::After(0), ..WatchOptions::default() };
     let mut watch = StateWatch::<OnDisk<Text>>::new(Arc::clone(&node.context), &options).expect("a watch");
     let answers = [1, 2, 3, 4].map(|index| {
         let (reply, answer): (_, Answer) = tokio::sync::oneshot::channel();

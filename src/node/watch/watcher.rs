@@ -52,6 +52,12 @@ pub struct WatchOptions {
     pub from: WatchFrom,
     /// Include renewals of leases and heartbeats, from the start of the watch on.
     pub renewals: bool,
+    /// Leave out the records and changes with keys up to this one, also after a reset. A consumer of a journal resumes
+    /// with it, however far it is behind.
+    ///
+    /// The watch must have one prefix, with which the key starts. The state machine's [`scan`](StateMachine::scan) must
+    /// visit records in the order of their keys, which the router's does not. A client passes over nodes before 0.2.0.
+    pub after_key: Option<String>,
 }
 
 /// Why a watch cannot start.
@@ -64,7 +70,7 @@ pub enum WatchError {
         /// The lowest index to resume from.
         oldest: LogIndex,
     },
-    /// A prefix that no key can have, or too many prefixes.
+    /// A prefix that no key can have, too many prefixes, or an [`after_key`](WatchOptions::after_key) that does not fit.
     #[error("prefixes: {0}")]
     Prefixes(String),
     /// The state machine does not report its changes.
@@ -158,6 +164,8 @@ pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     context: Arc<NodeContext>,
     stopped: watch::Receiver<bool>,
     filter: Filter,
+    /// This is no part of the filter, so that the consumers of a journal share one topic.
+    after_key: Option<String>,
     cursor: Cursor,
     phase: Phase<S>,
     /// The segment that is being delivered, and the next position in it.
@@ -239,7 +247,7 @@ impl<S> RaftNode<S> {
         self.watch_with(WatchOptions {
             prefixes: prefixes.into_iter().map(Into::into).collect(),
             from,
-            renewals: false,
+            ..WatchOptions::default()
         })
     }
 
@@ -285,7 +293,7 @@ impl<S: StateMachine> StateWatch<S> {
         if !S::TELLS_CHANGES {
             return Err(WatchError::NotTold);
         }
-        check(&options.prefixes)?;
+        options.check()?;
 
         let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
         // Joins first and then reads the state, so that no change in between is missed.
@@ -293,6 +301,7 @@ impl<S: StateMachine> StateWatch<S> {
         let mut watch = Self {
             stopped: context.stopped.subscribe(),
             filter,
+            after_key: options.after_key.clone(),
             cursor,
             phase: Phase::Following,
             segment: None,
@@ -347,7 +356,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn begin_reading(&mut self, opened: Opened<Applied<S::View>>) {
         match self.context.reported(opened) {
             Ok(state) => {
-                self.phase = Phase::Reading { state, prefix: 0, after: None };
+                self.phase = Phase::Reading { state, prefix: 0, after: self.after_key.clone() };
             }
             Err(why) => self.fail(&why.into()),
         }
@@ -534,7 +543,8 @@ impl<S: StateMachine> StateWatch<S> {
             if at.is_some_and(|(index, _)| index != change.index) {
                 break;
             }
-            if change.index > self.seen && self.filter.matches(&change) {
+            let is_behind_key = self.after_key.as_deref().is_none_or(|after| *change.key > *after);
+            if change.index > self.seen && is_behind_key && self.filter.matches(&change) {
                 at = Some((change.index, change.time_us));
                 which.push(nth as u32);
             }
@@ -643,20 +653,32 @@ impl<S> RaftNode<S> {
     }
 }
 
-fn check(prefixes: &[String]) -> Result<(), WatchError> {
-    let refuse = |why: String| Err(WatchError::Prefixes(why));
-    if prefixes.len() > limits::WATCH_PREFIXES {
-        let most = limits::WATCH_PREFIXES;
-        return refuse(format!("are {}, at most {most} are taken", prefixes.len()));
-    }
-    for prefix in prefixes {
-        if !prefix.starts_with('/') {
-            return refuse(format!("{prefix:?} does not begin with a slash, as all keys do"));
+impl WatchOptions {
+    pub(crate) fn check(&self) -> Result<(), WatchError> {
+        let refuse = |why: String| Err(WatchError::Prefixes(why));
+        let Self { prefixes, after_key, .. } = self;
+        if prefixes.len() > limits::WATCH_PREFIXES {
+            let most = limits::WATCH_PREFIXES;
+            return refuse(format!("are {}, at most {most} are taken", prefixes.len()));
         }
-        if prefix.len() > limits::WATCH_PREFIX_BYTES {
-            let most = limits::WATCH_PREFIX_BYTES;
-            return refuse(format!("one has {} bytes, at most {most} are taken", prefix.len()));
+
+        let most = limits::WATCH_PREFIX_BYTES;
+        for prefix in prefixes {
+            if !prefix.starts_with('/') {
+                return refuse(format!("{prefix:?} does not begin with a slash, as all keys do"));
+            }
+            if prefix.len() > most {
+                return refuse(format!("one has {} bytes, at most {most} are taken", prefix.len()));
+            }
+        }
+
+        match (after_key, &prefixes[..]) {
+            (None, _) => Ok(()),
+            (Some(key), _) if key.len() > most => {
+                refuse(format!("`after_key` has {} bytes, at most {most} are taken", key.len()))
+            }
+            (Some(key), [prefix]) if key.starts_with(prefix) => Ok(()),
+            (Some(_), _) => refuse("`after_key` needs exactly one prefix, and must start with it".to_owned()),
         }
     }
-    Ok(())
 }

@@ -101,8 +101,11 @@ impl Alone {
     }
 
     fn try_watch(&self, prefixes: &[&str], from: WatchFrom) -> Result<StateWatch<Router>, WatchError> {
-        let options =
-            WatchOptions { prefixes: prefixes.iter().map(ToString::to_string).collect(), from, renewals: false };
+        let options = WatchOptions {
+            prefixes: prefixes.iter().map(ToString::to_string).collect(),
+            from,
+            ..WatchOptions::default()
+        };
         StateWatch::new(Arc::clone(&self.context), &options)
     }
 }
