@@ -24,9 +24,14 @@ use crate::state_machine::{read_query, to_bytes};
 pub fn typed_queries<V, Q: DeserializeOwned, A: Serialize>(
     answer: impl Fn(&V, Q) -> Result<A, Status>,
 ) -> impl Fn(&V, &[u8]) -> Result<Vec<u8>, Status> {
-    move |view, query| {
-        let query = read_query(query).map_err(|error| invalid("query", error.to_string()))?;
-        to_bytes(&answer(view, query)?)
-            .map_err(|error| Status::internal(format!("the answer cannot be encoded: {error}")))
-    }
+    move |view, query| answer_typed(query, |query| answer(view, query))
+}
+
+/// Decodes a query for `answer`, and encodes what that returns.
+pub(crate) fn answer_typed<Q: DeserializeOwned, A: Serialize>(
+    query: &[u8],
+    answer: impl FnOnce(Q) -> Result<A, Status>,
+) -> Result<Vec<u8>, Status> {
+    let query = read_query(query).map_err(|error| invalid("query", error.to_string()))?;
+    to_bytes(&answer(query)?).map_err(|error| Status::internal(format!("the answer cannot be encoded: {error}")))
 }

@@ -58,6 +58,7 @@ use super::services::handlers::Handlers;
 use super::services::health::{self, Probe};
 use super::services::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::services::machine_streams::MachineStreams;
+use super::services::session_ids::SessionIds;
 use super::services::watch::Watches;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
@@ -88,6 +89,9 @@ pub struct Edge {
     pub(crate) closing: watch::Sender<bool>,
     /// The replica that the node becomes after a restore. None without backups.
     restored: Option<watch::Receiver<Option<ReplicaId>>>,
+    /// Set if sessions are bound to their callers.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "a server reloads its key"))]
+    pub(crate) session_ids: Option<Arc<SessionIds>>,
 }
 
 impl std::fmt::Debug for Edge {
@@ -449,7 +453,7 @@ impl EdgeBuilder {
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Result<Edge, EdgeError> {
         let mut handlers = Handlers::of::<S>();
-        handlers.answer_with::<S>(answer);
+        handlers.answer_with::<S>(move |_, view, query| answer(view, query));
         let empty = Arc::new(move || empty().map(any_replica));
         self.serve_untyped(node.untyped(), listener.into(), empty, handlers)
     }
@@ -482,6 +486,7 @@ impl EdgeBuilder {
 
         let intake = Intake::new(node.clone());
         let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty)?;
+        prepared.edge.session_ids.clone_from(&handlers.session_ids);
         let roles = prepared.roles.clone();
         let machine = Arc::new(MachineService::new(intake, roles, handlers));
 
@@ -586,6 +591,7 @@ impl EdgeBuilder {
                 helpers,
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
+                session_ids: None,
             },
             routes: routes.add_service(cluster).add_service(accepting!(health, limits.max_message_bytes)),
             roles,

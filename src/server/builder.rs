@@ -93,9 +93,15 @@ impl<S: StateMachine> ServerBuilder<S> {
 
     /// Answers the [queries of clients](crate::client::Client::query), as in the [module's example](super). `answer`
     /// may block. The router has reads of its own, and does not use it.
-    pub fn queries(
+    pub fn queries(self, answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static) -> Self {
+        self.queries_with_caller(move |_, view, query| answer(view, query))
+    }
+
+    /// As [`queries`](Self::queries), for a function that also sees who asks, and so can refuse them.
+    /// [`typed_queries_with_caller`](Self::typed_queries_with_caller) has an example.
+    pub fn queries_with_caller(
         mut self,
-        answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+        answer: impl Fn(&Caller, &S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Self {
         self.host.handlers.answer_with::<S>(answer);
         self.host.has_typed_queries = false;
@@ -118,7 +124,7 @@ impl<S: StateMachine> ServerBuilder<S> {
 
     /// Lets clients [watch](crate::client::Client::watch_machine) the records of the state machine, which has to
     /// [report its changes](StateMachine#watches). **Every reader can then see all records**, also those that your
-    /// queries hide, so this is off by default. The router always serves watches.
+    /// queries hide, unless you add a [rule](Self::authorize_watches). The router always serves watches.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
@@ -128,6 +134,59 @@ impl<S: StateMachine> ServerBuilder<S> {
     pub fn serve_watches(self) -> Self {
         const { assert!(S::TELLS_CHANGES, "watches need `TELLS_CHANGES`") };
         self.services(|edge, _| edge.serve_watches())
+    }
+
+    /// Checks each prefix of a watch that a client begins at this node. A watch without prefixes counts as one of `/`.
+    /// If `check` returns an error or panics, the client gets `PERMISSION_DENIED`. If you add several checks, all must
+    /// pass. You still have to call [`serve_watches`](Self::serve_watches).
+    ///
+    /// A prefix selects every key that starts with it, so `/users/ann` includes `/users/anna`. `check` must not block,
+    /// and is not asked again while the watch lasts. Conveyor's router does not start with a check.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, server::ServerBuilder};
+    /// # fn example<S: StateMachine>(builder: ServerBuilder<S>) {
+    /// let builder = builder.authorize_watches(|caller, prefix| match caller.name() {
+    ///     Some(name) if prefix.starts_with(&format!("/users/{name}/")) => Ok(()),
+    ///     _ => Err("watch only below /users/YOUR_NAME/".into()),
+    /// });
+    /// # }
+    /// ```
+    pub fn authorize_watches(
+        mut self,
+        check: impl Fn(&Caller, &str) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        self.host.handlers.watch_checks.push(Arc::new(check));
+        self
+    }
+
+    /// Changes each command that a client sends to this node, for example to tell `apply` who has sent it. The result
+    /// is checked as any command is, also by [`authorize`](Self::authorize), whose rules for errors, panics and blocking
+    /// apply here too. Several stamps run in the order in which you add them.
+    ///
+    /// Overwrite the field, since a client can fill it too. **A stamp can be trusted only once every node has this
+    /// rule.** Each attempt of a command in a session is stamped, and only one is applied.
+    ///
+    /// With a stamp, a session serves only callers with the [name](Caller::name) of the one that opened it. For that,
+    /// all nodes need the same secret: the cluster's, or that in `[peers] session_secret_file`.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, server::ServerBuilder};
+    /// struct Order { customer: String, item: String }
+    ///
+    /// # fn example<S: StateMachine<Command = Order>>(builder: ServerBuilder<S>) {
+    /// let builder = builder.stamp(|caller, order| {
+    ///     order.customer = caller.name().ok_or("orders need a client certificate")?.to_owned();
+    ///     Ok(())
+    /// });
+    /// # }
+    /// ```
+    pub fn stamp(
+        mut self,
+        stamp: impl Fn(&Caller, &mut S::Command) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        self.host.handlers.add_stamp::<S>(stamp);
+        self
     }
 
     /// Checks each command that a client sends to this node, before it reaches the log. If `check` returns an error,

@@ -33,6 +33,7 @@ pub(super) struct Certificates {
     company_peers: CompanyPeers,
     /// None without TLS.
     company_edge: Option<CompanyFiles>,
+    session_secret: Option<PathBuf>,
     access: KeyAccess,
     /// The names in an edge certificate from a secret.
     hosts: Vec<String>,
@@ -90,6 +91,7 @@ impl Certificates {
             edge,
             company_peers,
             company_edge: has_tls.then(|| CompanyFiles::of_edge(config)).transpose()?,
+            session_secret: config.peers.session_secret_file.clone(),
             access: config.node.key_access(),
             hosts: hosts(config, node),
         })
@@ -119,6 +121,19 @@ impl Certificates {
         };
         identity.check_company_certificate().map_err(Failure::new).context("[edge] company_cert")?;
         Ok(Some(identity))
+    }
+
+    /// The secret that binds sessions to their callers.
+    pub(super) fn session_secret(&self) -> Result<Secret, Failure> {
+        match (&self.session_secret, &self.peers) {
+            (Some(path), _) => Secret::load_with(path, self.access).context("[peers] session_secret_file"),
+            (None, Some(Source::Secret(secret, _))) => secret.read(self.access),
+            (None, _) => Err(Failure::new(format!(
+                "this program binds sessions to their callers, which needs a secret: create one with `{} certs secret \
+                 --out FILE`, and give the same file to every node as [peers] session_secret_file",
+                own_command()
+            ))),
+        }
     }
 
     /// What a running edge with the identity `old` takes of its files; none without TLS.
@@ -190,9 +205,9 @@ impl Certificates {
         matches!(self.edge, Some(Source::Secret(..)))
     }
 
-    /// The files that [`peers`](Self::peers) reads.
+    /// The files that [`peers`](Self::peers) and [`session_secret`](Self::session_secret) read.
     pub(super) fn peer_files(&self) -> Vec<&PathBuf> {
-        self.own_peer_files().into_iter().chain(self.company_peers.files.paths()).collect()
+        self.own_peer_files().into_iter().chain(self.company_peers.files.paths()).chain(&self.session_secret).collect()
     }
 
     fn own_peer_files(&self) -> Vec<&PathBuf> {

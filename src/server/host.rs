@@ -14,6 +14,7 @@ use super::machines::Make;
 use super::tasks::{DEFAULT_STOP_TIMEOUT, StopSignal, TaskFuture};
 use crate::config::ConfigError;
 use crate::grpc::services::handlers::Handlers;
+use crate::grpc::services::session_ids::SessionIds;
 use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener};
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, NodeBuilder};
@@ -116,9 +117,10 @@ impl Host {
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
             ));
         }
-        if self.router.is_some() && !self.handlers.checks.is_empty() {
+        let Handlers { checks, stamps, watch_checks, .. } = &self.handlers;
+        if self.router.is_some() && !(checks.is_empty() && stamps.is_empty() && watch_checks.is_empty()) {
             return Err(Failure::new(
-                "`ServerBuilder::authorize` cannot check the commands of Conveyor's router: use roles",
+                "`authorize`, `authorize_watches` and `stamp` do not work with Conveyor's router: use roles",
             ));
         }
         if self.router.is_some() && config.node.large_commands {
@@ -136,6 +138,7 @@ impl Host {
         node: &AnyNode,
         listener: EdgeListener,
         config: &Config,
+        session_ids: Option<SessionIds>,
     ) -> Result<Edge, EdgeError> {
         let edge = self.services.iter().fold(edge, |edge, add| add(edge, node.clone()));
         if let Some(router) = &self.router {
@@ -144,6 +147,8 @@ impl Host {
         let machines = Arc::clone(&self.machines);
         let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);
         let empty = Arc::new(move || machines.temporary(&parent, None));
-        edge.serve_untyped(node.clone(), listener, empty, self.handlers.clone())
+        let mut handlers = self.handlers.clone();
+        handlers.session_ids = session_ids.map(Arc::new);
+        edge.serve_untyped(node.clone(), listener, empty, handlers)
     }
 }

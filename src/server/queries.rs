@@ -1,10 +1,11 @@
-//! [`ServerBuilder::typed_queries`].
+//! [`ServerBuilder::typed_queries`], with and without the caller.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::builder::ServerBuilder;
-use crate::grpc::{Status, typed_queries};
+use crate::grpc::queries::answer_typed;
+use crate::grpc::{Caller, Status};
 use crate::state_machine::StateMachine;
 
 impl<S: StateMachine> ServerBuilder<S> {
@@ -26,7 +27,28 @@ impl<S: StateMachine> ServerBuilder<S> {
         self,
         answer: impl Fn(&S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
     ) -> Self {
-        let mut builder = self.queries(typed_queries(answer));
+        self.typed_queries_with_caller(move |_, view, query| answer(view, query))
+    }
+
+    /// As [`typed_queries`](Self::typed_queries), for a function that also sees who asks, and so can refuse them.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{InMemory, SerdeStateMachine, grpc::Status, server::ServerBuilder};
+    /// # use std::{collections::BTreeMap, ops::Deref};
+    /// # fn example<T>(builder: ServerBuilder<InMemory<T>>)
+    /// # where T: SerdeStateMachine + Deref<Target = BTreeMap<String, u64>> {
+    /// let builder = builder.typed_queries_with_caller(|caller, balances, owner: String| match caller.name() {
+    ///     Some(name) if name == owner => Ok(balances.get(&owner).copied()),
+    ///     _ => Err(Status::permission_denied("only its owner may read a balance")),
+    /// });
+    /// # }
+    /// ```
+    pub fn typed_queries_with_caller<Q: DeserializeOwned + 'static, A: Serialize + 'static>(
+        self,
+        answer: impl Fn(&Caller, &S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
+    ) -> Self {
+        let mut builder = self
+            .queries_with_caller(move |caller, view, bytes| answer_typed(bytes, |query| answer(caller, view, query)));
         builder.host.has_typed_queries = true;
         builder
     }

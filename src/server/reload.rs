@@ -80,7 +80,9 @@ pub(super) async fn run(
             continue;
         }
 
-        let peers = peers.reload(now.peers, at_once, || reload_peers(certificates, node));
+        let peers = peers.reload(now.peers, at_once, || {
+            reload_peers(certificates, node).and_then(|()| reload_sessions(certificates, edge))
+        });
         let is_due = certificates.edge_is_from_secret() && installed.at.needs_renewal();
         let is_new = at_once || is_due || now.edge != installed.edge;
         // A renewal that was refused is tried again anyway, without a further line in the log.
@@ -138,6 +140,13 @@ fn reload_peers(certificates: &Certificates, node: &AnyNode) -> Result<(), Failu
         transport.revoke(&certificates.peer_revocations());
     }
     reloaded.map(drop)
+}
+
+fn reload_sessions(certificates: &Certificates, edge: &Edge) -> Result<(), Failure> {
+    if let Some(ids) = &edge.session_ids {
+        ids.reload(&certificates.session_secret()?);
+    }
+    Ok(())
 }
 
 /// Installs what is usable. It also fails if the edge keeps only a part of the old files, so that it is tried again.

@@ -12,6 +12,7 @@ use super::logging;
 use super::{company, edge_options, preflight};
 use crate::backup::{Waiting, newest_of, replace_blank};
 use crate::config::{Cluster, RaftConfig};
+use crate::grpc::services::session_ids::SessionIds;
 use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeOptions, Role};
 use crate::node::handle::store::ReleaseStore;
 use crate::node::start::abstention::Backups;
@@ -87,10 +88,20 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
     preflight::check(config).await
 }
 
+/// What binds sessions to their callers, if the host stamps commands.
+pub(super) fn session_ids(host: &Host, config: &Config) -> Result<Option<SessionIds>, Failure> {
+    if host.handlers.stamps.is_empty() {
+        return Ok(None);
+    }
+    let secret = Certificates::new(config, node_id(config)?)?.session_secret()?;
+    Ok(Some(SessionIds::new(&secret)))
+}
+
 /// `opened` is called when the log is applied, before any client is served.
 pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -> Result<(AnyNode, Edge), Failure> {
     let Checked { raft, cluster, edge: mut options, company_roles } = check(config).await?;
     let id = raft.node_id;
+    let session_ids = session_ids(host, config)?;
 
     let listener = edge_options::listen(&config.edge.listen).await?;
     let operators = edge_options::operator_socket(config)?;
@@ -130,7 +141,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
         .operator_socket(operators);
     #[cfg(feature = "conveyor")]
     let edge = edge.plaintext_backups(backups);
-    let edge = match host.serve(edge, &node, listener, config) {
+    let edge = match host.serve(edge, &node, listener, config, session_ids) {
         Ok(edge) => edge,
         Err(error) => {
             // Frees the directory and the port for the host's next attempt.

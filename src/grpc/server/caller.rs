@@ -46,3 +46,12 @@ impl Caller {
         self.address
     }
 }
+
+#[cfg(test)]
+impl Caller {
+    /// A reader at a unix socket.
+    pub(crate) fn plain() -> Self {
+        let role = Role::Reader;
+        Self { authentication: Arc::new(Authentication::Plain { role }), role, address: None }
+    }
+}

@@ -16,6 +16,7 @@ use tonic::Status;
 use super::handlers::Origin;
 use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::caller::Caller;
 use crate::proto::MachineReadResponse;
 
 /// No further query of a stream begins while this many bytes of its answers wait. A caller that does not read takes
@@ -32,6 +33,7 @@ pub(super) struct Query {
     pub(super) bytes: Vec<u8>,
     pub(super) deadline: Deadline,
     pub(super) origin: Origin,
+    pub(super) caller: Caller,
 }
 
 pub(super) struct StreamedQuery {
@@ -158,15 +160,18 @@ fn size(answered: &Answered) -> usize {
 }
 
 #[cfg(test)]
+impl Query {
+    pub(super) fn empty() -> Self {
+        Self { bytes: Vec::new(), deadline: Deadline::default(), origin: Origin::default(), caller: Caller::plain() }
+    }
+}
+
+#[cfg(test)]
 impl Backlog {
     /// A backlog of queries that expire at `expiry`.
     pub(super) fn with(tickets: std::ops::Range<Ticket>, expiry: Option<Instant>) -> Self {
         let backlog = Self::default();
-        backlog.add(tickets.map(|ticket| StreamedQuery {
-            ticket,
-            query: Query { bytes: Vec::new(), deadline: Deadline::default(), origin: Origin::default() },
-            expiry,
-        }));
+        backlog.add(tickets.map(|ticket| StreamedQuery { ticket, query: Query::empty(), expiry }));
         backlog
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use super::session_ids::SessionIds;
 use super::watch::{OpenWatch, Watches};
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
@@ -17,11 +18,15 @@ use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, InSession};
 use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
 
-const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
+const RULE_PANICKED: &str = "a rule of the service panicked; see the log of the node";
 
-type Answer = dyn Fn(&AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+type Answer = dyn Fn(&Caller, &AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
 /// The host's check of a client's command. Its error is the reason for a refusal.
 type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
+/// The host's change of a client's command, which may also refuse it.
+type Stamp = dyn Fn(&Caller, &mut dyn Any) -> Result<(), String> + Send + Sync;
+/// The host's check of one prefix of a watch.
+type WatchCheck = dyn Fn(&Caller, &str) -> Result<(), String> + Send + Sync;
 
 /// A command as a client has sent it.
 pub(super) struct ClientCommand<'a> {
@@ -62,6 +67,10 @@ pub(crate) struct Handlers {
     pub(super) shares_views: bool,
     pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
+    pub(crate) stamps: Vec<Arc<Stamp>>,
+    pub(crate) watch_checks: Vec<Arc<WatchCheck>>,
+    /// Set if there are stamps.
+    pub(crate) session_ids: Option<Arc<SessionIds>>,
     pub(crate) allows_unknown_fields: bool,
     newest_version: u16,
 }
@@ -72,10 +81,13 @@ impl Handlers {
         Self {
             accept: Self::accept_as::<S>,
             encode_response: |response| S::encode_response(response.typed()),
-            answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
+            answer: Arc::new(|_, _, _| Err(Status::unimplemented("this service answers no queries"))),
             shares_views: S::SHARES_VIEWS,
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
+            stamps: Vec::new(),
+            watch_checks: Vec::new(),
+            session_ids: None,
             allows_unknown_fields: false,
             newest_version: *S::VERSIONS.end(),
         }
@@ -83,9 +95,9 @@ impl Handlers {
 
     pub(crate) fn answer_with<S: StateMachine>(
         &mut self,
-        answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+        answer: impl Fn(&Caller, &S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) {
-        self.answer = Arc::new(move |view, query| answer(view.typed(), query));
+        self.answer = Arc::new(move |caller, view, query| answer(caller, view.typed(), query));
     }
 
     #[cfg(feature = "server")]
@@ -95,6 +107,16 @@ impl Handlers {
     ) {
         self.checks.push(Arc::new(move |caller, command| {
             check(caller, command.downcast_ref().expect("a node has one type of command"))
+        }));
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn add_stamp<S: StateMachine>(
+        &mut self,
+        stamp: impl Fn(&Caller, &mut S::Command) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        self.stamps.push(Arc::new(move |caller, command| {
+            stamp(caller, command.downcast_mut().expect("a node has one type of command"))
         }));
     }
 
@@ -115,7 +137,8 @@ impl Handlers {
         let Rules { is_from_json, unknown_fields } = self.rules(sent.origin);
         let decode = |rules| with_rules(rules, || decode_proposed::<S>(sent.bytes)).map_err(Refusal::Invalid);
         // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let command = decode(Rules { is_from_json, ..Rules::default() })?;
+        let mut command = decode(Rules { is_from_json, ..Rules::default() })?;
+        self.stamp(sent.caller, &mut command).map_err(Refusal::Denied)?;
         let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));
 
         // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
@@ -129,8 +152,25 @@ impl Handlers {
         Ok((kind, payload))
     }
 
-    fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
-        let check_all = || self.checks.iter().try_for_each(|check| check(caller, command));
-        guarded("authorize", check_all).unwrap_or_else(|_| Err(CHECK_PANICKED.to_owned()))
+    fn stamp(&self, caller: &Caller, command: &mut dyn Any) -> Result<(), String> {
+        ask_host("stamp", || self.stamps.iter().try_for_each(|stamp| stamp(caller, command)))
     }
+
+    fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
+        ask_host("authorize", || self.checks.iter().try_for_each(|check| check(caller, command)))
+    }
+
+    pub(super) fn check_watch(&self, caller: &Caller, prefixes: &[String]) -> Result<(), String> {
+        let check = |prefix: &str| self.watch_checks.iter().try_for_each(|check| check(caller, prefix));
+        ask_host("authorize_watches", || match prefixes {
+            // Such a watch has every record.
+            [] => check("/"),
+            _ => prefixes.iter().try_for_each(|prefix| check(prefix)),
+        })
+    }
+}
+
+/// Runs rules of the host. A panic is a refusal.
+fn ask_host(method: &'static str, rules: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    guarded(method, rules).unwrap_or_else(|_| Err(RULE_PANICKED.to_owned()))
 }

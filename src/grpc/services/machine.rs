@@ -66,7 +66,11 @@ impl MachineService {
         deadline: Deadline,
     ) -> Result<(Option<InSession>, Encoded), Status> {
         let failed = |error| sessions::failed(&self.node, error, deadline);
-        let session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
+        let mut session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
+        if let Some(at) = &mut session {
+            self.resolve_session(caller, &mut at.session);
+        }
+
         // This comes before decoding, which an older program would do without the new fields.
         if request.version > self.reached.load(Ordering::Relaxed) {
             let version = u16::try_from(request.version).map_err(|_| invalid("version", "must be at most 65535"))?;
@@ -80,6 +84,13 @@ impl MachineService {
             Err(Refusal::Invalid(error)) => Err(failed(error.into())),
             // Clients of every release take this code as final, and as proof that nothing was applied.
             Err(Refusal::Denied(why)) => Err(Status::permission_denied(why)),
+        }
+    }
+
+    /// Replaces the ID that a caller has named by the index of the session that it means.
+    fn resolve_session(&self, caller: &Caller, session: &mut u64) {
+        if let Some(ids) = &self.handlers.session_ids {
+            *session = ids.index(caller.name(), *session);
         }
     }
 
@@ -130,20 +141,26 @@ impl MachineCommands for MachineService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
-        sessions::open(&self.node, request).await
+        let caller = self.roles.caller(&request, Role::Writer)?;
+        let mut opened = sessions::open(&self.node, request).await?;
+        if let Some(ids) = &self.handlers.session_ids {
+            opened.get_mut().session = ids.id(caller.name(), opened.get_ref().session);
+        }
+        Ok(opened)
     }
 
-    async fn keep_alive(&self, request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
+    async fn keep_alive(&self, mut request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
+        let caller = self.roles.caller(&request, Role::Writer)?;
+        self.resolve_session(&caller, &mut request.get_mut().session);
         sessions::keep_alive(&self.node, request).await
     }
 
     async fn close_session(
         &self,
-        request: Request<CloseSessionRequest>,
+        mut request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
+        let caller = self.roles.caller(&request, Role::Writer)?;
+        self.resolve_session(&caller, &mut request.get_mut().session);
         sessions::close(&self.node, request).await
     }
 }
@@ -163,9 +180,10 @@ impl Machine for MachineService {
     }
 
     async fn read(&self, request: Request<MachineReadRequest>) -> Result<Response<MachineReadResponse>, Status> {
-        self.roles.require(&request, Role::Reader)?;
+        let caller = self.roles.caller(&request, Role::Reader)?;
         let wanted = Wanted::of(&request, request.get_ref().read);
         let query = Query {
+            caller,
             origin: Origin::of(request.metadata()),
             bytes: request.into_inner().query,
             deadline: wanted.deadline,

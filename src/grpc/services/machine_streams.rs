@@ -77,10 +77,10 @@ impl MachineStreams {
     }
 
     fn read(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
-        self.0.machine.roles.require(&request, Role::Reader)?;
+        let caller = self.0.machine.roles.caller(&request, Role::Reader)?;
         let origin = Origin::of(request.metadata());
         let inbox = request.into_inner();
-        let queries = QueryStream::new(Arc::clone(&self.0), inbox.clone(), origin);
+        let queries = QueryStream::new(Arc::clone(&self.0), inbox.clone(), caller, origin);
         self.0.streams.open(queries, inbox)
     }
 
@@ -90,8 +90,9 @@ impl MachineStreams {
         decode: watching::Decode,
     ) -> Result<Response<EncodedMessages>, Status> {
         let machine = &self.0.machine;
-        machine.roles.require(&request, Role::Reader)?;
+        let caller = machine.roles.caller(&request, Role::Reader)?;
         let request = watching::checked(request, decode)?;
+        machine.handlers.check_watch(&caller, &request.get_ref().prefixes).map_err(Status::permission_denied)?;
         (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await
     }
 }

@@ -13,6 +13,8 @@ pub(crate) mod machine_streams;
 mod membership;
 mod queries;
 mod query_stream;
+#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server has stamps"))]
+pub(crate) mod session_ids;
 pub(crate) mod sessions;
 mod stream_items;
 pub(crate) mod watch;

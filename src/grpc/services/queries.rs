@@ -235,7 +235,7 @@ impl Queries {
     }
 
     fn call_host(&self, state: &Applied<AnyView>, query: &Query) -> Answered {
-        let ask = || (self.handlers.answer)(&state.view, &query.bytes);
+        let ask = || (self.handlers.answer)(&query.caller, &state.view, &query.bytes);
         let answer = with_rules(self.handlers.rules(query.origin), || guarded("query", ask));
         let panicked = |_| Status::internal("the query panicked; see the log of the node");
         Ok(MachineReadResponse { answer: answer.map_err(panicked)?.map_err(with_details)?, at: Some(at(state)) })
@@ -244,7 +244,6 @@ impl Queries {
 
 #[cfg(test)]
 mod tests {
-    use super::super::handlers::Origin;
     use super::*;
 
     #[test]
@@ -260,9 +259,8 @@ mod tests {
         let _long = stream(10..14);
         drop(stream(20..24));
         let _short = stream(30..32);
-        let query = Query { bytes: Vec::new(), deadline: Deadline::default(), origin: Origin::default() };
         let (reply, _answered) = oneshot::channel();
-        queue.waiting.push_back(Waiting::Call(query, reply));
+        queue.waiting.push_back(Waiting::Call(Query::empty(), reply));
 
         let next = || match queue.next_query(Instant::now(), &mut Vec::new())?.1 {
             ReplyTo::Call(_) => Some(0),

@@ -28,6 +28,7 @@ use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
+use crate::grpc::server::caller::Caller;
 use crate::proto::ReadItem;
 
 /// How long a stream [gathers](super::backlog) answers at a time.
@@ -36,6 +37,7 @@ const GATHERING: Duration = Duration::from_millis(1);
 pub(super) struct QueryStream {
     shared: Arc<Shared>,
     inbox: Inbox,
+    caller: Caller,
     origin: Origin,
     /// The queries without an outcome. A ticket anywhere else is ignored unless it is here too.
     open: FxHashMap<Ticket, OpenQuery>,
@@ -74,10 +76,11 @@ struct IndexWait {
 }
 
 impl QueryStream {
-    pub(super) fn new(shared: Arc<Shared>, inbox: Inbox, origin: Origin) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, inbox: Inbox, caller: Caller, origin: Origin) -> Self {
         Self {
             shared,
             inbox,
+            caller,
             origin,
             open: FxHashMap::default(),
             bytes: 0,
@@ -127,8 +130,12 @@ impl QueryStream {
     fn pass_to_workers(&mut self, tickets: Vec<Ticket>) {
         self.backlog.add(tickets.into_iter().filter_map(|ticket| {
             let open = self.open.get_mut(&ticket)?;
-            let query =
-                Query { bytes: std::mem::take(&mut open.query), deadline: open.wanted.deadline, origin: self.origin };
+            let query = Query {
+                bytes: std::mem::take(&mut open.query),
+                deadline: open.wanted.deadline,
+                origin: self.origin,
+                caller: self.caller.clone(),
+            };
             Some(StreamedQuery { ticket, query, expiry: open.expiry })
         }));
     }

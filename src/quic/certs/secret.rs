@@ -141,6 +141,12 @@ impl Secret {
         keys.map(encode).collect::<Vec<_>>().join("\n")
     }
 
+    /// The key that binds sessions to their callers. It comes from the first secret.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn session_key(&self) -> ring::hkdf::Prk {
+        Salt::new(HKDF_SHA256, b"conveyor-raft sessions 1").extract(&self.issuing)
+    }
+
     /// The first secret's CA, with the certificates and revocation lists of the others after its own.
     fn authority(&self, cluster: &str, purpose: &str) -> Result<Authority, CertsError> {
         let mut first = derive(&self.issuing, cluster, purpose)?;

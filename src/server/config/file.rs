@@ -141,6 +141,8 @@ pub(crate) struct Peers {
     /// The name from which, with a secret, the cluster's id and CAs are derived.
     pub(crate) cluster: Option<String>,
     pub(crate) secret_file: Option<PathBuf>,
+    /// The secret that binds sessions to their callers, in place of the cluster's.
+    pub(crate) session_secret_file: Option<PathBuf>,
     /// From the environment. Not a key, so that it is never shown with the settings.
     #[serde(skip)]
     pub(crate) secret: Option<Secret>,
@@ -421,6 +423,7 @@ impl Config {
         let required = [&mut self.node.data_dir];
         let optional = [
             &mut self.peers.secret_file,
+            &mut self.peers.session_secret_file,
             &mut self.peers.ca,
             &mut self.peers.cert,
             &mut self.peers.key,

@@ -9,7 +9,7 @@ use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
 use crate::server::preflight::check_backups;
-use crate::server::start::{certificate_warnings, dry_run};
+use crate::server::start::{certificate_warnings, dry_run, session_ids};
 
 /// Check the settings of a node.
 #[derive(Debug, Args)]
@@ -69,5 +69,6 @@ pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
         note!("warning: {warning}");
     }
 
-    dry_run(&config).await
+    dry_run(&config).await?;
+    session_ids(host, &config).map(drop)
 }
