@@ -14,8 +14,12 @@ mod embedded;
 mod heap;
 mod ipv6;
 #[cfg(feature = "testing")]
+mod ledger;
+#[cfg(feature = "testing")]
 mod lossy_commands;
 mod metrics;
+#[cfg(feature = "testing")]
+mod outbox;
 mod python;
 mod refusals;
 #[cfg(feature = "testing")]
