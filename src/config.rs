@@ -117,15 +117,6 @@ impl Default for Budgets {
     }
 }
 
-pub(crate) fn validate_network_threads(count: Option<usize>) -> Result<(), ConfigError> {
-    let most = limits::MAX_NETWORK_THREADS;
-    if count.is_none_or(|count| (1..=most).contains(&count)) {
-        return Ok(());
-    }
-    let why = format!("must be from 1 to {most}, or left out to follow the machine's cores");
-    Err(ConfigError::new("network_threads", why))
-}
-
 impl Budgets {
     /// Checks the budgets.
     ///

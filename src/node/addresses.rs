@@ -48,7 +48,7 @@ fn own_entry(me: ReplicaId, members: Option<&Configuration>) -> Option<&MemberIn
 
 /// The addresses with which a node was started.
 #[derive(Debug)]
-pub(super) struct Addresses {
+pub(crate) struct Addresses {
     me: ReplicaId,
     advertised: String,
     /// The advertised address is from the list, so the host has not asked for it.

@@ -17,11 +17,13 @@ use super::apply::state_view::StateView;
 use super::apply::store_views::Opened;
 use super::clock::Clock;
 use super::events::{EventSink, NodeEvent};
-use super::findings::{Check, Finding, SerdeChecks};
+use super::findings::{Check, Finding};
+use super::footprint::Footprint;
 use super::inbox::{Inbox, Request};
 use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::metrics::{NodeMetrics, ReadMetrics};
+use super::options::NodeOptions;
 use super::panics::guarded;
 use super::proposal::envelope::{check_fits_log, encode};
 use super::proposal::forwarded::ForwardedProposals;
@@ -35,21 +37,34 @@ use super::untyped::view::DynView;
 use super::versions::needed_by;
 use super::watch::Feed;
 use crate::concurrency::lock;
-use crate::config::{Budgets, limits};
+use crate::config::limits;
 use crate::core::RaftRole;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{InProcessHub, LinkQualities};
 use crate::quic::TransportObserver;
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
+use crate::types::{ClusterId, EntryKind, LogIndex, Micros, ReplicaId, Term};
 
 const OTHER_MACHINE: &str = "a node has one type of state machine";
+
+/// What a start has made or found for a node's context. The default suits a simulated node.
+#[derive(Default)]
+pub(crate) struct ContextParts {
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) addresses: Option<Addresses>,
+    pub(crate) footprint: Footprint,
+    pub(crate) transport: Option<TransportObserver>,
+    pub(crate) hub: Option<InProcessHub>,
+    pub(crate) began_empty: bool,
+    pub(crate) is_unconfirmed: bool,
+    pub(crate) may_found: bool,
+}
 
 /// Shared by the driver, the applier and every handle.
 ///
 /// Each field names its writer. "The driver" includes the parts for health and snapshots, which run within its turns.
-/// A *fixed* field is set at the start, before the context is shared.
+/// A *fixed* field never changes.
 pub(crate) struct NodeContext {
     /// What is known of the state machine's type. Fixed.
     pub(crate) machine: &'static MachineInfo,
@@ -82,17 +97,11 @@ pub(crate) struct NodeContext {
     pub(crate) in_use: InUse,
     /// Digests of the state at certain indexes. The applier notes them, and the driver takes them.
     pub(crate) digests: StateDigests,
-    /// Which checks of a serde state are turned on. Fixed.
-    pub(super) serde_checks: SerdeChecks,
-    /// The node's memory budgets. Fixed.
-    pub(super) budgets: Budgets,
-    /// The log's limit, by which handles and timers refuse a command at once. Fixed.
-    pub(crate) max_entry_bytes: usize,
-    /// This node has that setting. The cluster's feature level says whether all members do. Fixed.
-    pub(crate) large_commands: bool,
+    /// The node's checked options. Fixed.
+    pub(crate) options: NodeOptions,
     /// The data directory, and what decides its size.
     /// The applier measures the store, and the driver notes whether it is being exported.
-    pub(super) footprint: super::footprint::Footprint,
+    pub(super) footprint: Footprint,
     /// Statistics of the connections, which the transport keeps; none over a network without them. Fixed.
     pub(crate) transport: Option<TransportObserver>,
     /// The round trip and the lost packets of each peer, for the log. The transport writes them.
@@ -123,9 +132,6 @@ pub(crate) struct NodeContext {
     pub(super) confirmed: AtomicBool,
     /// The log was empty at the start, and not under repair. Fixed.
     pub(super) began_empty: bool,
-    /// How far a test had advanced log time when this node started. Fixed.
-    #[cfg(feature = "testing")]
-    pub(super) advanced_at_start: Micros,
     /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
     /// The start sets it, and the driver clears it.
     pub(super) may_found: watch::Sender<bool>,
@@ -166,17 +172,18 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
-    /// Creates the context. `applied` is the entry that `view` reflects, with the log time there.
     pub(crate) fn new(
         me: ReplicaId,
         cluster: ClusterId,
         peer_address: SocketAddr,
-        clock: Clock,
-        inbox: Arc<Inbox>,
+        options: NodeOptions,
         view: Arc<dyn DynView>,
-        applied: (LogId, Micros),
+        parts: ContextParts,
     ) -> Self {
-        let (id, time_us) = applied;
+        let applied = view.reached().get();
+        let time_us = view.reached().time_us();
+        let budgets = options.budgets;
+        let clock = Clock::start();
         let machine = view.machine();
         let in_use = InUse::default();
         let labels = NodeLabels::new(cluster, me.node);
@@ -186,9 +193,9 @@ impl NodeContext {
             me,
             cluster,
             peer_address,
-            addresses: None,
+            addresses: parts.addresses,
             clock,
-            inbox,
+            inbox: parts.inbox,
             pending: PendingProposals::default(),
             forwarded: ForwardedProposals::new(machine.response_from_peer),
             forward_permits: in_use
@@ -196,15 +203,12 @@ impl NodeContext {
             apply_time: ApplyTime::default(),
             commands_per_sync: Arc::default(),
             in_use,
-            digests: StateDigests::default(),
-            serde_checks: SerdeChecks::ALL,
-            budgets: Budgets::default(),
-            max_entry_bytes: limits::MAX_ENTRY,
-            large_commands: false,
-            footprint: Default::default(),
-            transport: None,
-            links: LinkQualities::default(),
-            hub: None,
+            digests: StateDigests::new(options.digest_every.unwrap_or(limits::DIGEST_EVERY)),
+            options,
+            footprint: parts.footprint,
+            links: parts.transport.as_ref().map(TransportObserver::qualities).unwrap_or_default(),
+            transport: parts.transport,
+            hub: parts.hub,
             published: Mutex::default(),
             sessions: AtomicU64::new(view.count_sessions() as u64),
             turns: AtomicU64::new(0),
@@ -212,24 +216,22 @@ impl NodeContext {
             leaving: AtomicBool::new(false),
             halt_at: AtomicU64::new(0),
             killed: AtomicBool::new(false),
-            confirmed: AtomicBool::new(true),
-            began_empty: false,
-            #[cfg(feature = "testing")]
-            advanced_at_start: 0,
-            may_found: watch::Sender::new(false),
+            confirmed: AtomicBool::new(!parts.is_unconfirmed),
+            began_empty: parts.began_empty,
+            may_found: watch::Sender::new(parts.may_found),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
             stopped_unread: AtomicBool::new(false),
             stopped_retrying: AtomicBool::new(false),
             store_is_failing: AtomicBool::new(false),
-            commit: AtomicU64::new(id.index),
+            commit: AtomicU64::new(applied),
             stopped: watch::Sender::new(false),
             leading: watch::Sender::new(None),
             leader_changed: Notify::new(),
             stale: watch::Sender::new(None),
             events: EventSink::default(),
             views: watch::Sender::default(),
-            feed: Feed::with_limits(id.index, time_us, limits::WATCH_HISTORY, limits::WATCH_BEHIND),
+            feed: Feed::with_limits(applied, time_us, budgets.watch_history_bytes, budgets.watch_behind_bytes),
             metrics: NodeMetrics::new(labels),
             read_metrics: ReadMetrics::new(labels),
             proposal_metrics: ProposalMetrics::new(labels, clock, machine),
@@ -249,13 +251,6 @@ impl NodeContext {
         declare("forwarded proposals", |context| context.forwarded.any().into());
         declare("readers that wait for the applier", |context| context.view.waiting());
         declare("watchers and their topics", |context| context.feed.held());
-    }
-
-    /// Sets the budgets, before the driver starts. `applied` as for [`Self::new`].
-    pub(super) fn limit(&mut self, budgets: Budgets, applied: (LogId, Micros)) {
-        self.budgets = budgets;
-        self.feed =
-            Feed::with_limits(applied.0.index, applied.1, budgets.watch_history_bytes, budgets.watch_behind_bytes);
     }
 
     /// Starts the timer of a command of this kind that is proposed here.
@@ -390,7 +385,7 @@ impl NodeContext {
     }
 
     pub(super) fn takes_fingerprints(&self) -> bool {
-        self.machine.digest_tag != 0 && self.serde_checks.fingerprints
+        self.machine.digest_tag != 0 && !self.options.skips_fingerprints
     }
 
     /// Proposes a command that is due by log time, and counts the leases that it ends. Once it is applied, the driver
@@ -413,7 +408,7 @@ impl NodeContext {
     ) -> Result<(), CommandError> {
         needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
-        check_fits_log(&payload, self.max_entry_bytes)?;
+        check_fits_log(&payload, self.options.log.max_entry_bytes)?;
 
         let metrics = Arc::clone(&self.lease_metrics);
         let count = move |response: AnyResponse| {

@@ -143,9 +143,6 @@ pub(crate) struct Parts<M: Medium, N: RaftNetwork> {
     /// The first members, dialled until there is a configuration.
     pub(crate) listed: Vec<PeerAddress>,
     pub(crate) snapshots: SnapshotParts,
-    /// Whether this node adds waiting nodes while it leads
-    /// ([`NodeBuilder::auto_join`](super::NodeBuilder::auto_join)).
-    pub(crate) auto_join: bool,
 }
 
 /// Bytes that wait in memory, for checks of the limits.
@@ -168,15 +165,16 @@ enum Cause<'a> {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn new(parts: Parts<M, N>) -> Self {
-        let Parts { core, log, network, apply, context, local_facts, has_fixed_address, listed, snapshots, auto_join } =
-            parts;
+        let Parts { mut core, log, network, apply, context, local_facts, has_fixed_address, listed, snapshots } = parts;
+        core.set_hand_over_when_slow(context.options.hand_over_when_slow);
         context.declare_budgets();
         context.set_commit(core.commit());
-        let proposals = Proposals::new(&context.budgets);
+        let proposals = Proposals::new(&context.options.budgets);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let snapshot_jobs = snapshots.jobs;
-        let snapshots = Snapshots::new(&context, snapshots.options, snapshots.stored, snapshots.unused);
+        let snapshots = Snapshots::new(&context, snapshots.stored, snapshots.unused);
+        let membership = Membership::new(listed, context.options.auto_join, has_fixed_address);
         let readiness = Readiness::new(context.began_empty);
 
         let mut driver = Self {
@@ -195,7 +193,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             entries: Vec::new(),
             proposals,
             applying,
-            membership: Membership::new(listed, auto_join, has_fixed_address),
+            membership,
             transfer: Transfer::default(),
             health: Health::default(),
             protocol_log: ProtocolLog::default(),
@@ -212,7 +210,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         let now = Now { mono: 0, wall: 0 };
         #[cfg(feature = "testing")]
-        driver.log_time.advance_to(driver.context.advanced_at_start);
+        driver.log_time.advance_to(driver.context.options.advanced_us);
         driver.health.incidents.start(&driver.core, driver.context.links.clone());
         driver.carry_out_all(now);
         driver.core.set_digest_tag(driver.context.machine.digest_tag);

@@ -6,17 +6,6 @@ use std::collections::BTreeMap;
 use crate::core::AdviceSubject;
 use crate::types::{LogIndex, NodeId};
 
-/// The checks that a user can turn off.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SerdeChecks {
-    pub(crate) read_back: bool,
-    pub(crate) fingerprints: bool,
-}
-
-impl SerdeChecks {
-    pub(crate) const ALL: Self = Self { read_back: true, fingerprints: true };
-}
-
 /// A check, whose latest finding the status shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Check {

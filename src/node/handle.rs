@@ -450,8 +450,8 @@ impl<S> RaftNode<S> {
         self.check_level(T::feature_level(command))?;
         needed_by::<T>(command)?;
         let context = self.context();
-        let payload = encode_again::<T>(session, command, decoded_from, context.large_commands)?;
-        check_fits_log(&payload, context.max_entry_bytes)?;
+        let payload = encode_again::<T>(session, command, decoded_from, context.options.large_commands)?;
+        check_fits_log(&payload, context.options.log.max_entry_bytes)?;
         Ok(payload)
     }
 }

@@ -20,6 +20,7 @@ pub(crate) mod handle;
 mod health;
 pub(crate) mod inbox;
 pub(crate) mod metrics;
+pub(crate) mod options;
 pub(crate) mod panics;
 pub(crate) mod proposal;
 pub mod recover;

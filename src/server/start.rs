@@ -11,23 +11,25 @@ use super::host::Host;
 use super::logging;
 use super::{company, edge_options, preflight};
 use crate::backup::{Waiting, newest_of, replace_blank};
-use crate::config::{Cluster, RaftConfig};
+use crate::config::Cluster;
 use crate::grpc::services::session_ids::SessionIds;
 use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeOptions, Role};
 use crate::node::handle::store::ReleaseStore;
+use crate::node::options::NodeOptions;
 use crate::node::start::abstention::Backups;
+use crate::node::start::launch;
 use crate::node::untyped::replica::AnyReplica;
-use crate::node::{AnyNode, NodeBuilder, RaftNode};
+use crate::node::{AnyNode, NodeBuilder};
 use crate::quic::Credentials;
 use crate::quic::company::StatedName;
-use crate::wal::{LogIdentity, LogOptions, check_directory};
+use crate::wal::{LogIdentity, check_directory};
 
 /// Closing waits for the disk and the state machine, for this long at most.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings as the library takes them.
 struct Checked {
-    raft: RaftConfig,
+    node: NodeOptions,
     cluster: Cluster,
     edge: EdgeOptions,
     company_roles: BTreeMap<StatedName, Role>,
@@ -40,23 +42,9 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     let cluster = cluster(config, id, certificates.peers()?).await?;
     cluster.validate(id)?;
 
-    let raft = RaftConfig {
-        node_id: id,
-        election_timeout_min_ms: config.raft.election_timeout_min_ms,
-        election_timeout_max_ms: config.raft.election_timeout_max_ms,
-        heartbeat_interval_ms: config.raft.heartbeat_interval_ms,
-    };
-    raft.validate().context("[raft]")?;
-    crate::config::validate_network_threads(config.node.network_threads).context("[node]")?;
-    config.snapshots.validate().context("[snapshots]")?;
-    log_options(config).validate().context("[wal]")?;
-    config.limits.budgets().validate().context("[limits]")?;
-    if config.node.large_commands {
-        log_options(config).for_large_commands().context("[wal]")?;
-        config.limits.budgets().for_large_commands().context("[limits]")?;
-    }
-    let builder = node_builder(config, raft.clone());
-    builder.validate().context("[raft]")?;
+    let node = config.node_options(id);
+    // The host's changes come between this check and that of the start.
+    node.clone().checked().map_err(|error| config.in_its_section(&error))?;
 
     logging::filter(&config.log.filter).context("[log] filter")?;
     if let Some(address) = &config.metrics.listen {
@@ -64,7 +52,7 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     }
 
     Ok(Checked {
-        raft,
+        node,
         cluster,
         edge: edge_options::options(config, certificates.edge()?).await?,
         company_roles: company::roles(config)?,
@@ -81,10 +69,9 @@ pub(crate) async fn certificate_warnings(config: &Config) -> Vec<String> {
 
 /// Also checks what `serve` finds out by opening its directories and listeners.
 pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
-    let node = check(config).await?.raft.node_id;
-    let cluster = Certificates::new(config, node)?.peers()?.cluster();
-    let identity = LogIdentity { cluster, node };
-    check_directory(&config.node.data_dir, identity, &log_options(config))?;
+    let Checked { node, cluster, .. } = check(config).await?;
+    let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: node.raft.node_id };
+    check_directory(&config.node.data_dir, identity, &node.log)?;
     preflight::check(config).await
 }
 
@@ -99,8 +86,8 @@ pub(super) fn session_ids(host: &Host, config: &Config) -> Result<Option<Session
 
 /// `opened` is called when the log is applied, before any client is served.
 pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -> Result<(AnyNode, Edge), Failure> {
-    let Checked { raft, cluster, edge: mut options, company_roles } = check(config).await?;
-    let id = raft.node_id;
+    let Checked { node, cluster, edge: mut options, company_roles } = check(config).await?;
+    let id = node.raft.node_id;
     let session_ids = session_ids(host, config)?;
 
     let listener = edge_options::listen(&config.edge.listen).await?;
@@ -113,14 +100,14 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     }
 
     let changes = host.node_options.iter();
-    let mut builder = changes.fold(node_builder(config, raft), |builder, change| change(builder));
+    let mut node = changes.fold(NodeBuilder { options: node }, |builder, change| change(builder)).options;
     // After the host's changes, which may replace all options of the log.
-    builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
-    builder.is_start_logged = true;
-    builder.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
+    node.log.distrust_page_cache |= config.wal.distrust_page_cache;
+    node.is_start_logged = true;
+    node.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
     let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
     let replica = open(host, config, owner).await?;
-    let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;
+    let node = launch::over_quic(node, replica, cluster.client_endpoint(&endpoint)).await?;
     opened();
 
     if let Some(backup) = &mut options.backup {
@@ -186,41 +173,6 @@ async fn open(host: &Host, config: &Config, owner: LogIdentity) -> Result<AnyRep
     tokio::task::spawn_blocking(move || span.in_scope(open)).await?
 }
 
-fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
-    let mut builder = RaftNode::builder(raft);
-    if let Some(ppm) = config.raft.lease_drift_ppm {
-        builder = builder.lease_reads(ppm);
-    }
-    if let Some(count) = config.node.network_threads {
-        builder = builder.network_threads(count);
-    }
-    if let Some(term) = config.raft.start_above_term {
-        builder = builder.start_above_term(term);
-    }
-
-    builder
-        .log(log_options(config))
-        .direct_writes(config.wal.direct_writes.unwrap_or_default())
-        .snapshots(config.snapshots.clone())
-        .auto_join(config.node.auto_join)
-        .hand_over_when_slow(config.node.hand_over_when_slow)
-        .hold_upgrades(config.node.hold_upgrades)
-        .large_commands(config.node.large_commands)
-        .separate_driver(config.node.separate_driver)
-        .budgets(config.limits.budgets())
-}
-
-fn log_options(config: &Config) -> LogOptions {
-    let defaults = LogOptions::default();
-    LogOptions {
-        segment_bytes: config.wal.segment_bytes.unwrap_or(defaults.segment_bytes),
-        hot_bytes: config.wal.hot_bytes.unwrap_or(defaults.hot_bytes),
-        pool_segments: config.wal.pool_segments.unwrap_or(defaults.pool_segments),
-        allow_unsupported_fs: config.wal.allow_unsupported_fs,
-        ..defaults
-    }
-}
-
 async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<Cluster, Failure> {
     let peers = &config.peers;
     let dir = &config.node.data_dir;
@@ -264,7 +216,7 @@ mod tests {
             let text = format!(
                 "node = {{ id = 1, data_dir = 'data' }}\npeers = {{ listen = '127.0.0.1:0' }}\nwal = {{ {wal} }}"
             );
-            log_options(&toml::from_str(&text).expect("settings")).pool_segments
+            toml::from_str::<Config>(&text).expect("settings").node_options(1).log.pool_segments
         };
         assert_eq!(["", "pool_segments = 0", "pool_segments = 5"].map(limit), [2, 0, 5]);
     }

@@ -10,21 +10,20 @@ use super::limits::Limits;
 use super::network::{Endpoint, Network};
 use super::plan::Rates;
 use crate::concurrency::lock;
-use crate::config::RaftConfig;
 use crate::core::{BootstrapMembers, LARGE_COMMANDS_LEVEL, RaftRole, Settings};
 use crate::network::{LocalFacts, PeerAddress};
 use crate::node::SnapshotCounters;
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::{Clock, Now};
-use crate::node::context::NodeContext;
+use crate::node::clock::Now;
+use crate::node::context::{ContextParts, NodeContext};
 use crate::node::driver::invariants::DriverObserver;
 use crate::node::driver::{ApplySink, Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Queues, Request};
-use crate::node::start::builder::settings;
-use crate::node::start::one_thread::{CLUSTER, identity, log_sink};
+use crate::node::options::NodeOptions;
+use crate::node::start::launch::settings;
+use crate::node::start::one_thread::{identity, log_sink, simulated_context};
 use crate::node::start::restore::{Restored, restore_replica};
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
@@ -253,11 +252,11 @@ impl<S: StateMachine> Host<S> {
         let facts = restored.facts(log.meta_seq(), format!("node-{id}"), String::new());
         let network = network.attach(me, life, facts.clone());
         let made = NodeParts { me, nodes, log, network, facts, restored, knows_level: self.knows_level };
-        let context = made.context(inbox, state);
+        let context = made.context(inbox, state, rates);
         let jobs = Jobs::default();
         let snapshots = Queue::default();
         let folder = SnapshotFolder::new(made.log.files());
-        let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots), rates);
+        let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots));
 
         self.process = Some(Box::new(Process {
             me,
@@ -371,24 +370,19 @@ struct NodeParts {
 }
 
 impl NodeParts {
-    fn context<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>) -> Arc<NodeContext> {
-        let address = ([127, 0, 0, 1], 1).into();
-        let clock = Clock::start();
-        let applied = self.restored.applied;
-        let view = Arc::new(StateView::new(state, applied));
-        let mut context = NodeContext::new(self.me, CLUSTER, address, clock, inbox, view, applied);
-        context.digests.every = DIGEST_EVERY;
-        context.large_commands = self.knows_level >= LARGE_COMMANDS_LEVEL;
-        Arc::new(context)
+    fn context<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>, rates: &Rates) -> Arc<NodeContext> {
+        let options = NodeOptions {
+            snapshots: snapshot_options(rates),
+            digest_every: Some(DIGEST_EVERY),
+            hand_over_when_slow: rates.hand_over_when_slow > 0,
+            large_commands: self.knows_level >= LARGE_COMMANDS_LEVEL,
+            ..NodeOptions::default()
+        };
+        let parts = ContextParts { inbox, ..ContextParts::default() };
+        Arc::new(simulated_context(self.me, state, self.restored.applied, options, parts))
     }
 
-    fn driver(
-        self,
-        context: &Arc<NodeContext>,
-        apply: ApplySink,
-        jobs: SnapshotSink,
-        rates: &Rates,
-    ) -> Driver<Memory, Endpoint> {
+    fn driver(self, context: &Arc<NodeContext>, apply: ApplySink, jobs: SnapshotSink) -> Driver<Memory, Endpoint> {
         let others: Vec<_> = (1..=self.nodes as NodeId).filter(|other| *other != self.me.node).collect();
         let founding = BootstrapMembers {
             single: others.is_empty(),
@@ -400,11 +394,9 @@ impl NodeParts {
             others.iter().map(|&node| PeerAddress { node, incarnation: None, address: format!("node-{node}") });
         let listed = listed.collect();
 
-        let config = RaftConfig { node_id: self.me.node, ..RaftConfig::default() };
-        let settings = simulated(settings(&config, self.me));
+        let settings = simulated(settings(&context.options, self.me));
         let mut core = self.restored.core(self.me, settings, founding, 1);
         core.set_features((LOWEST_LEVEL, self.knows_level));
-        core.set_hand_over_when_slow(rates.hand_over_when_slow > 0);
 
         Driver::new(Parts {
             core,
@@ -415,13 +407,7 @@ impl NodeParts {
             local_facts: self.facts,
             has_fixed_address: true,
             listed,
-            snapshots: SnapshotParts {
-                options: snapshot_options(rates),
-                stored: self.restored.stored,
-                unused: self.restored.unused,
-                jobs,
-            },
-            auto_join: false,
+            snapshots: SnapshotParts { stored: self.restored.stored, unused: self.restored.unused, jobs },
         })
     }
 }

@@ -427,7 +427,7 @@ impl<S: StateMachine> TestCluster<S> {
             election_timeout_max_ms: 1_000,
             heartbeat_interval_ms: 50,
         });
-        builder.advanced_us = self.advanced_us.load(Ordering::SeqCst);
+        builder.options.advanced_us = self.advanced_us.load(Ordering::SeqCst);
         let settings = self.settings(id);
         let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));

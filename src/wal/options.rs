@@ -125,17 +125,21 @@ impl LogOptions {
     /// # Errors
     /// The first invalid setting, with its valid range.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let size = self.segment_bytes;
-        if !size.is_multiple_of(MIB) || !(8 * MIB..=2048 * MIB).contains(&size) {
-            let why = "must be a multiple of 1 MiB from 8 MiB to 2 GiB";
-            return Err(ConfigError::new("segment_bytes", why));
-        }
+        self.validate_segment_bytes()?;
         self.validate_sizes()?;
         let frame = frame_len(self.max_entry_bytes);
         if self.usable(self.ready_window_bytes, MIN_UNIT) < 2 * (frame + RESERVE) {
             let least = 2 * (frame + RESERVE);
             let why = format!("must leave {least} bytes after headers and padding; raise it");
             return Err(ConfigError::new("ready_window_bytes", why));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn validate_segment_bytes(&self) -> Result<(), ConfigError> {
+        let size = self.segment_bytes;
+        if !size.is_multiple_of(MIB) || !(8 * MIB..=2048 * MIB).contains(&size) {
+            return Err(ConfigError::new("segment_bytes", "must be a multiple of 1 MiB from 8 MiB to 2 GiB"));
         }
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::concurrency::lock;
-use crate::config::limits;
 use crate::types::{LogIndex, Micros};
 
 /// Digests that are kept; only the newest are compared.
@@ -43,13 +42,11 @@ pub(crate) struct StateDigests {
     took: AtomicU64,
 }
 
-impl Default for StateDigests {
-    fn default() -> Self {
-        Self { every: limits::DIGEST_EVERY, noted: Mutex::default(), took: AtomicU64::new(0) }
-    }
-}
-
 impl StateDigests {
+    pub(crate) fn new(every: u64) -> Self {
+        Self { every, noted: Mutex::default(), took: AtomicU64::new(0) }
+    }
+
     /// Whether there is a digest at this index.
     pub(crate) fn wants(&self, index: LogIndex) -> bool {
         index.is_multiple_of(self.every)

@@ -196,7 +196,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
             let indexes = (self.core.commit(), self.core.applied());
             let node = &self.context.metrics;
-            node.show(&published, &self.context.budgets, indexes);
+            node.show(&published, &self.context.options.budgets, indexes);
             node.show_log(&self.log, now.mono);
             if let Some(room) = self.log.disk_room() {
                 self.metrics.show_disk(room);

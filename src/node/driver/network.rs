@@ -82,7 +82,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Handles an event, unless it is an append that has to wait for room. Refusing that would make the leader send a
     /// large entry again. To the core, the wait is a delay in the network, which reads little more meanwhile.
     pub(super) fn receive(&mut self, now: Now, event: NetworkEvent) {
-        if self.context.large_commands
+        if self.context.options.large_commands
             && let Some(bytes) = append_bytes(&event)
             && (!self.kept_appends.is_empty() || self.prepares_room_for(bytes))
         {
@@ -232,7 +232,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether this node takes so many bytes of entries from its leader now.
     fn has_room_for(&self, bytes: usize) -> bool {
         let waiting = || self.log.stored_bytes(self.log.durable(), self.log.last().index);
-        let kept = if self.context.large_commands { LARGE_KEPT_IN_STALL } else { KEPT_IN_STALL };
+        let kept = if self.context.options.large_commands { LARGE_KEPT_IN_STALL } else { KEPT_IN_STALL };
         bytes <= self.log.ready_bytes() && (!self.health.disk.stalls() || waiting() + bytes as u64 <= kept)
     }
 

@@ -301,7 +301,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn room(&self) -> usize {
-        let limit = self.context.budgets.uncommitted_bytes;
+        let limit = self.context.options.budgets.uncommitted_bytes;
         let budget = match self.proposals.uncommitted_bytes {
             // A command above the whole budget would otherwise never be appended.
             0 => limit.max(self.proposals.queued.front().map_or(0, PendingProposal::frame_len)),
@@ -320,7 +320,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// so that they do not pile up in memory.
     pub(super) fn shed_proposals(&mut self) {
         let used = self.proposals.uncommitted_bytes;
-        let limit = self.context.budgets.uncommitted_bytes;
+        let limit = self.context.options.budgets.uncommitted_bytes;
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;

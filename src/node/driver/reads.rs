@@ -121,7 +121,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
 
-        self.reads.take(readers, self.context.budgets.queued);
+        self.reads.take(readers, self.context.options.budgets.queued);
         let over = match &self.failure {
             Some(why) => Some(ReadError::Failed(why.clone())),
             None => self.stopping.then_some(ReadError::Stopped),

@@ -8,7 +8,7 @@ use crate::node::apply::replica_error::StoreFailure;
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::facts::Facts;
 use crate::node::snapshots::{Action, Snapshots};
-use crate::snapshot::{SnapshotOptions, StoredSnapshot};
+use crate::snapshot::StoredSnapshot;
 use crate::types::{LogId, NodeId, WriteId};
 use crate::wal::Medium;
 
@@ -17,7 +17,6 @@ pub(crate) type SnapshotSink = Box<dyn FnMut(SnapshotJob) + Send>;
 
 /// The parts of a driver for snapshots.
 pub(crate) struct SnapshotParts {
-    pub(crate) options: SnapshotOptions,
     /// The snapshot that the state was restored from.
     pub(crate) stored: Option<StoredSnapshot>,
     /// The other snapshots on the disk, newest first.

@@ -75,7 +75,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Lets a sole member rise before it checks new proposals, whose caller may have waited for it to apply its log.
     #[inline]
     pub(super) fn raise_version_if_sole_member(&mut self, now: Now) {
-        let awaits_level = self.context.large_commands && self.bars_large_commands();
+        let awaits_level = self.context.options.large_commands && self.bars_large_commands();
         if (self.is_ahead() || awaits_level) && self.core.support().count() == 1 {
             let index = self.context.applied_index();
             self.step(now, Input::Applied { index }, Cause::Other);
@@ -108,7 +108,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Gives the nodes that are added the levels of their hellos, if this cluster may have large commands.
     pub(super) fn take_levels_from_hellos(&self, changes: &mut [Change]) {
-        if !self.context.large_commands {
+        if !self.context.options.large_commands {
             return;
         }
         for (who, facts) in self.network.blank_nodes() {

@@ -137,7 +137,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if commands > 0 {
             let entry_bytes = self.log.stored_bytes(applied, last) / unapplied.max(1);
             let nodes = self.core.configuration().map_or(1, |current| current.members().count());
-            commands = commands.min(share_of_budgets(&self.context.budgets, entry_bytes, nodes));
+            commands = commands.min(share_of_budgets(&self.context.options.budgets, entry_bytes, nodes));
         }
         self.context.commands_per_sync.store(commands, Relaxed);
     }

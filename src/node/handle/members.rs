@@ -142,7 +142,7 @@ impl<S> RaftNode<S> {
         mut changes: Vec<Change>,
         options: ChangeOptions,
     ) -> Result<LogIndex, ChangeError> {
-        if self.context().large_commands {
+        if self.context().options.large_commands {
             // The leader does the same, but a node may be connected to this one only.
             for waits in self.waiting_nodes() {
                 changes.iter_mut().for_each(|change| change.take_features_of(&waits));

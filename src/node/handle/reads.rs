@@ -180,7 +180,7 @@ impl<S> RaftNode<S> {
         let deadline = clock.after(timeout);
         let (reply, answer) = oneshot::channel();
         let queued = self.context().inbox.enqueue(|queues| {
-            let room = queues.reads.len() < self.context().budgets.queued;
+            let room = queues.reads.len() < self.context().options.budgets.queued;
             if room {
                 queues.reads.push(ReadWaiter { reply, deadline });
             }

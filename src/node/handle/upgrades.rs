@@ -31,8 +31,8 @@ impl<S> RaftNode<S> {
     /// [`upgrade_status`](Self::upgrade_status) shows feature level 4.
     pub fn max_command_bytes(&self) -> usize {
         let context = self.context();
-        let (header, limit) = envelope::measure(0, context.large_commands);
-        let in_log = context.max_entry_bytes.saturating_sub(envelope::LEN + envelope::SESSION_LEN);
+        let (header, limit) = envelope::measure(0, context.options.large_commands);
+        let in_log = context.options.log.max_entry_bytes.saturating_sub(envelope::LEN + envelope::SESSION_LEN);
         in_log.min(limit - header)
     }
 

@@ -97,12 +97,8 @@ enum Taking {
 
 impl Snapshots {
     /// The state was restored from `stored`. The other snapshots on the disk are `unused`, newest first.
-    pub(super) fn new(
-        context: &NodeContext,
-        options: SnapshotOptions,
-        stored: Option<StoredSnapshot>,
-        unused: Vec<LogId>,
-    ) -> Self {
+    pub(super) fn new(context: &NodeContext, stored: Option<StoredSnapshot>, unused: Vec<LogId>) -> Self {
+        let options = context.options.snapshots.clone();
         let backing = Backing::new(context, stored);
         let mut unused = unused.into_iter();
         let mut snapshots = Self {

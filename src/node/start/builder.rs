@@ -1,101 +1,53 @@
-//! [`NodeBuilder`]: options of a node, and its start.
+//! [`NodeBuilder`]: the options of a node.
 
-use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::mpsc;
-use std::time::Duration;
-
-use super::abstention::{self, Backups};
-use super::foreign_files::warn_of_foreign_files;
-use super::founding::{check_start, raise_term};
-use super::lines::{log_opened, log_start};
-use super::restore::{Restored, mark_state_in_memory, restore_replica};
-use super::threads::{start_applier, start_snapshotters};
-use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_network_threads};
-use crate::core::{BootstrapMembers, Configuration, RaftCore, Settings, Support};
+use super::launch::{self, Bound};
+use crate::config::{Budgets, Cluster, RaftConfig};
 use crate::error::StartError;
-use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
+use crate::network::{EventSink, RaftNetwork};
 use crate::node::DefaultStateMachine;
-use crate::node::addresses::{Addresses, advertise_listed};
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
-use crate::node::driver::{Driver, Parts, SnapshotParts};
-use crate::node::event_loop;
-use crate::node::findings::SerdeChecks;
-use crate::node::footprint::Footprint;
 use crate::node::handle::{AnyNode, RaftNode};
-use crate::node::inbox::{Inbox, Request};
-use crate::node::panics::panic_text;
-use crate::node::untyped::replica::{AnyReplica, any_replica};
-use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
-use crate::snapshot::{SnapshotFolder, SnapshotOptions};
+use crate::node::options::NodeOptions;
+use crate::node::untyped::replica::any_replica;
+use crate::quic::{TransportError, TransportOptions};
+use crate::snapshot::SnapshotOptions;
 use crate::state_machine::StateMachine;
-use crate::types::{Incarnation, LogIndex, MAX_TERM, ReplicaId, Term};
-use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
+use crate::types::Term;
+use crate::wal::LogOptions;
 
-/// A network, its listening address, and the observer of its statistics.
-type Bound<N> = (N, SocketAddr, TransportObserver);
-
-/// A node that is being started.
-pub(crate) type Starting = Pin<Box<dyn Future<Output = Result<AnyNode, StartError>> + Send>>;
-
-/// A node's network, and what handles may ask about its connections.
-pub(super) struct Attached<N> {
-    pub(crate) network: N,
-    pub(crate) listening: SocketAddr,
-    pub(crate) transport: Option<TransportObserver>,
-    pub(crate) hub: Option<InProcessHub>,
-}
-
-/// How often a start checks whether the log is applied.
-const REPLAY_POLL: Duration = Duration::from_millis(1);
-
-/// Options of a node beyond [`RaftConfig`]. [`RaftNode::builder`] creates one.
+/// Sets the options of a node beyond [`RaftConfig`], and starts it with any state machine.
+///
+/// ```no_run
+/// # use conveyor_raft::{Cluster, NodeBuilder, RaftConfig, StartError, StateMachine};
+/// # async fn start(machine: impl StateMachine, cluster: Cluster) -> Result<(), StartError> {
+/// use conveyor_raft::snapshot::SnapshotOptions;
+///
+/// let node = NodeBuilder::new(RaftConfig { node_id: 2, ..Default::default() })
+///     .snapshots(SnapshotOptions { every_entries: 100_000, ..Default::default() })
+///     .start(machine, cluster)
+///     .await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct NodeBuilder {
-    config: RaftConfig,
-    log: LogOptions,
-    direct_writes: bool,
-    lease_drift_ppm: Option<u32>,
-    snapshots: SnapshotOptions,
-    digest_every: u64,
-    serde_checks: SerdeChecks,
-    auto_join: bool,
-    hand_over_when_slow: bool,
-    hold_upgrades: bool,
-    pub(super) large_commands: bool,
-    separate_driver: bool,
-    network_threads: Option<usize>,
-    start_above_term: Option<Term>,
-    budgets: Budgets,
-    /// How far a test has advanced the log time of its cluster.
-    #[cfg(feature = "testing")]
-    pub(crate) advanced_us: u64,
-    /// A server logs the first line itself, since it opens the store before it starts the node.
-    pub(crate) is_start_logged: bool,
-    /// Where a blank node looks for backups of its cluster before it takes part in a founding.
-    pub(crate) backups: Option<Backups>,
+    pub(crate) options: NodeOptions,
 }
 
 impl NodeBuilder {
-    /// Sets the options of the log, such as the segment size.
-    pub fn log(mut self, options: LogOptions) -> Self {
-        self.log = options;
-        self
+    /// Returns a builder with the default options.
+    pub fn new(config: RaftConfig) -> Self {
+        Self { options: NodeOptions { raft: config, ..NodeOptions::default() } }
     }
 
-    #[cfg(feature = "server")]
-    pub(crate) fn log_options(&mut self) -> &mut LogOptions {
-        &mut self.log
+    /// Sets the options of the log, such as the segment size.
+    pub fn log(mut self, options: LogOptions) -> Self {
+        self.options.log = options;
+        self
     }
 
     /// Writes batches of 64 KiB or more past the page cache (`O_DIRECT`), which saves processor time under a heavy load
     /// of large commands. Off by default, since a restart and a lagging follower then read the log from the disk.
     ///
-    /// Direct writing needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or
+    /// Direct writing needs [`WriteMode::Through`](crate::wal::WriteMode::Through), which is the default on a disk, ext4 or
     /// XFS, and pages of 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs
     /// are the same either way, so it may differ between members and between starts.
     ///
@@ -105,14 +57,14 @@ impl NodeBuilder {
     /// Entries that wait for `apply` pin about 8 MiB of the log's pages at most. A store on disk is exempt, since that
     /// would limit its rate. Its transaction may pin a page for each small command.
     pub fn direct_writes(mut self, wanted: bool) -> Self {
-        self.direct_writes = wanted;
+        self.options.direct_writes = wanted;
         self
     }
 
     /// Sets when snapshots are taken, how much of the log is kept before them, and the rates at which they are written
     /// and sent.
     pub fn snapshots(mut self, options: SnapshotOptions) -> Self {
-        self.snapshots = options;
+        self.options.snapshots = options;
         self
     }
 
@@ -128,7 +80,7 @@ impl NodeBuilder {
     ///
     /// Set it on every member or on none: each tells the others how long it refuses votes.
     pub fn lease_reads(mut self, drift_ppm: u32) -> Self {
-        self.lease_drift_ppm = Some(drift_ppm);
+        self.options.lease_drift_ppm = Some(drift_ppm);
         self
     }
 
@@ -137,7 +89,7 @@ impl NodeBuilder {
     ///
     /// Set it to the same value on every member, since only digests at the same index are compared.
     pub fn digest_every(mut self, entries: u64) -> Self {
-        self.digest_every = entries.max(1);
+        self.options.digest_every = Some(entries.max(1));
         self
     }
 
@@ -146,13 +98,8 @@ impl NodeBuilder {
     /// between further attempts grow to ten minutes.
     ///
     /// This needs a second copy of the state for a moment. If memory lacks the room, the check is skipped with advice.
-    ///
-    /// ```
-    /// # use conveyor_raft::{RaftConfig, RaftNode};
-    /// let builder = RaftNode::builder(RaftConfig::default()).read_back_snapshots(false);
-    /// ```
     pub fn read_back_snapshots(mut self, wanted: bool) -> Self {
-        self.serde_checks.read_back = wanted;
+        self.options.skips_read_back = !wanted;
         self
     }
 
@@ -162,13 +109,8 @@ impl NodeBuilder {
     ///
     /// The order of maps and sequences does not count. Turn it off if equal states serialise
     /// differently in another way. Only nodes whose programs have the same newest version are compared.
-    ///
-    /// ```
-    /// # use conveyor_raft::{RaftConfig, RaftNode};
-    /// let builder = RaftNode::builder(RaftConfig::default()).compare_fingerprints(false);
-    /// ```
     pub fn compare_fingerprints(mut self, wanted: bool) -> Self {
-        self.serde_checks.fingerprints = wanted;
+        self.options.skips_fingerprints = !wanted;
         self
     }
 
@@ -179,7 +121,7 @@ impl NodeBuilder {
     /// Any holder of a peer certificate of this cluster then gets a copy of the state. No member is replaced, no voter
     /// is added, and a removed node is not added again.
     pub fn auto_join(mut self, wanted: bool) -> Self {
-        self.auto_join = wanted;
+        self.options.auto_join = wanted;
         self
     }
 
@@ -191,7 +133,7 @@ impl NodeBuilder {
     /// while it is slow. An election and [`RaftNode::transfer_leadership`] always can. Set it to the same value on
     /// every member.
     pub fn hand_over_when_slow(mut self, wanted: bool) -> Self {
-        self.hand_over_when_slow = wanted;
+        self.options.hand_over_when_slow = wanted;
         self
     }
 
@@ -202,7 +144,7 @@ impl NodeBuilder {
     /// One member with this option holds the whole cluster, but set it on all. A new cluster still starts at the newest
     /// versions, and one at feature level 1 still rises to 2.
     pub fn hold_upgrades(mut self, wanted: bool) -> Self {
-        self.hold_upgrades = wanted;
+        self.options.hold_upgrades = wanted;
         self
     }
 
@@ -217,13 +159,8 @@ impl NodeBuilder {
     ///
     /// The start fails if [`LogOptions::segment_bytes`] or [`Budgets::uncommitted_bytes`] cannot hold two such
     /// commands, if [`LogOptions::max_entry_bytes`] was changed and is too low for one, and for Conveyor's router.
-    ///
-    /// ```
-    /// # use conveyor_raft::{RaftConfig, RaftNode};
-    /// let builder = RaftNode::builder(RaftConfig::default()).large_commands(true);
-    /// ```
     pub fn large_commands(mut self, wanted: bool) -> Self {
-        self.large_commands = wanted;
+        self.options.large_commands = wanted;
         self
     }
 
@@ -232,35 +169,15 @@ impl NodeBuilder {
     /// A seeded cluster begins at term 1, and the others at the milliseconds of the wall clock. If other systems have
     /// seen higher [terms](crate::Leadership::term) as fencing tokens, pass the highest. Set it on the first node,
     /// before that has other voters. It does nothing once the term is higher, so it can stay.
-    ///
-    /// ```
-    /// # use conveyor_raft::{RaftConfig, RaftNode};
-    /// let builder = RaftNode::builder(RaftConfig::default()).start_above_term(5_000);
-    /// ```
     pub fn start_above_term(mut self, term: Term) -> Self {
-        self.start_above_term = Some(term);
+        self.options.start_above_term = Some(term);
         self
-    }
-
-    /// Checks the options that do not depend on the cluster.
-    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        self.config.validate()?;
-        self.snapshots.validate()?;
-        self.budgets.validate()?;
-        validate_network_threads(self.network_threads)?;
-        // Half of the terms are left for elections.
-        let most = MAX_TERM.div_ceil(2);
-        if self.start_above_term.is_some_and(|term| term > most) {
-            let why = format!("must be at most {most}");
-            return Err(ConfigError::new("start_above_term", why));
-        }
-        Ok(())
     }
 
     /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then
     /// changes threads four times. It may help on machines with many cores if one thread is busy all the time.
     pub fn separate_driver(mut self, wanted: bool) -> Self {
-        self.separate_driver = wanted;
+        self.options.separate_driver = wanted;
         self
     }
 
@@ -269,19 +186,14 @@ impl NodeBuilder {
     ///
     /// The first thread reads the socket and runs the driver. The others decrypt, encrypt and compress, so a leader is
     /// fastest with two, and one more for each follower. At a light load they cost processor time and gain nothing.
-    ///
-    /// ```
-    /// # use conveyor_raft::{RaftConfig, RaftNode};
-    /// let builder = RaftNode::builder(RaftConfig::default()).network_threads(1);
-    /// ```
     pub fn network_threads(mut self, count: usize) -> Self {
-        self.network_threads = Some(count);
+        self.options.network_threads = Some(count);
         self
     }
 
     /// Sets how much may wait in memory before more is refused as overload.
     pub fn budgets(mut self, budgets: Budgets) -> Self {
-        self.budgets = budgets;
+        self.options.budgets = budgets;
         self
     }
 
@@ -302,19 +214,7 @@ impl NodeBuilder {
     /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
     /// nothing on disk was damaged.
     pub async fn start<S: StateMachine>(self, state_machine: S, cluster: Cluster) -> Result<RaftNode<S>, StartError> {
-        self.start_untyped(any_replica(state_machine), cluster).await.map(AnyNode::into_typed)
-    }
-
-    /// As [`start`](Self::start), for any state machine.
-    pub(crate) fn start_untyped(self, replica: AnyReplica, cluster: Cluster) -> Starting {
-        let congestion = cluster.congestion_control;
-        let threads = self.network_threads.unwrap_or_else(default_threads);
-        Box::pin(self.start_bound(replica, cluster, move |options, sink| {
-            let transport = RaftTransport::bind_on_threads(options, congestion, threads, sink)?;
-            let address = transport.local_addr();
-            let observer = transport.observer();
-            Ok((transport, address, observer))
-        }))
+        launch::over_quic(self.options, any_replica(state_machine), cluster).await.map(AnyNode::into_typed)
     }
 
     /// As [`start`](Self::start), with another network, for tests. `bind` gets the options of the node's transport,
@@ -326,110 +226,15 @@ impl NodeBuilder {
         cluster: Cluster,
         bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
     ) -> Result<RaftNode<S>, StartError> {
-        self.start_bound(any_replica(state_machine), cluster, bind).await.map(AnyNode::into_typed)
-    }
-
-    async fn start_bound<N: RaftNetwork>(
-        self,
-        mut replica: AnyReplica,
-        cluster: Cluster,
-        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
-    ) -> Result<AnyNode, StartError> {
-        let compression = cluster.compression;
-        let attach = move |options, sink| {
-            let (network, listening, observer) = bind(options, sink)?;
-            observer.set_compression(compression);
-            Ok(Attached { network, listening, transport: Some(observer), hub: None })
-        };
-
-        let dir = cluster.data_dir.clone();
-        let direct = self.direct_writes;
-        let node = self.config.node_id;
-        let has_store = replica.state().machine.info().on_disk;
-        let is_start_logged = self.is_start_logged;
-        let open = move |sink, options: &LogOptions| {
-            if !is_start_logged {
-                log_start(node, &dir);
-            }
-            let medium = MappedDir::open(&dir, sink, options)?;
-            warn_of_foreign_files(node, &dir, has_store);
-            Ok(medium.with_direct_writes(direct))
-        };
-
-        self.start_on(replica, cluster, open, attach).await
-    }
-
-    /// Starts a node with its log on the medium that `open` returns, and on the network that `attach` returns.
-    pub(super) async fn start_on<M: Medium, N: RaftNetwork>(
-        mut self,
-        mut replica: AnyReplica,
-        cluster: Cluster,
-        open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError> + Send + 'static,
-        attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError> + Send + 'static,
-    ) -> Result<AnyNode, StartError> {
-        self.validate()?;
-        if self.large_commands {
-            if !replica.state().machine.info().allows_large_commands {
-                return Err(ConfigError::large_commands_for_router().into());
-            }
-            self.log = self.log.for_large_commands()?;
-            self.budgets = self.budgets.for_large_commands()?;
-        }
-        cluster.validate(self.config.node_id)?;
-
-        let (done, result) = tokio::sync::oneshot::channel();
-        let start = move || {
-            let _cluster = crate::labels::cluster_span(cluster.credentials.cluster()).entered();
-            let start = || start_blocking(self, replica, cluster, open, attach);
-            let _ = done.send(catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
-                let why = format!("opening the node failed: {}", panic_text(&panic));
-                Err(StartError::Storage(why))
-            }));
-        };
-
-        let name = "raft-start".to_owned();
-        std::thread::Builder::new().name(name).spawn(start).map_err(StartError::Thread)?;
-        result.await.unwrap_or_else(|_| Err(StartError::Storage("opening the node ended without a result".to_owned())))
+        launch::on_disk(self.options, any_replica(state_machine), cluster, bind).await.map(AnyNode::into_typed)
     }
 }
 
 /// # Starting
 impl RaftNode<DefaultStateMachine> {
-    /// Returns a builder for a node with options beyond [`RaftConfig`]. The node can run any state machine.
-    ///
-    /// ```no_run
-    /// # use conveyor_raft::{Cluster, RaftConfig, RaftNode, StartError, StateMachine};
-    /// # async fn start(machine: impl StateMachine, cluster: Cluster) -> Result<(), StartError> {
-    /// use conveyor_raft::snapshot::SnapshotOptions;
-    ///
-    /// let node = RaftNode::builder(RaftConfig { node_id: 2, ..Default::default() })
-    ///     .snapshots(SnapshotOptions { every_entries: 100_000, ..Default::default() })
-    ///     .start(machine, cluster)
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
+    /// Returns a builder for a node with any state machine, as [`NodeBuilder::new`] does.
     pub fn builder(config: RaftConfig) -> NodeBuilder {
-        NodeBuilder {
-            config,
-            log: LogOptions::default(),
-            direct_writes: false,
-            lease_drift_ppm: None,
-            snapshots: SnapshotOptions::default(),
-            digest_every: limits::DIGEST_EVERY,
-            serde_checks: SerdeChecks::ALL,
-            auto_join: false,
-            hand_over_when_slow: false,
-            hold_upgrades: false,
-            large_commands: false,
-            separate_driver: false,
-            network_threads: None,
-            start_above_term: None,
-            budgets: Budgets::default(),
-            #[cfg(feature = "testing")]
-            advanced_us: 0,
-            is_start_logged: false,
-            backups: None,
-        }
+        NodeBuilder::new(config)
     }
 }
 
@@ -439,323 +244,6 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// As [`NodeBuilder::start`].
     pub async fn new(config: RaftConfig, state_machine: S, peers: Cluster) -> Result<Self, StartError> {
-        RaftNode::builder(config).start(state_machine, peers).await
-    }
-}
-
-fn start_blocking<M: Medium, N: RaftNetwork>(
-    builder: NodeBuilder,
-    mut replica: AnyReplica,
-    mut cluster: Cluster,
-    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
-    attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>,
-) -> Result<AnyNode, StartError> {
-    let config = &builder.config;
-    let inbox = Arc::new(Inbox::default());
-    let options = LogOptions { election_timeout_min_ms: config.election_timeout_min_ms as u32, ..builder.log.clone() };
-    let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: config.node_id };
-    let log = open_log(identity, open, options, Arc::clone(&inbox))?;
-
-    let support = Support {
-        newest: replica.state().machine.info().offered(builder.large_commands),
-        holds: builder.hold_upgrades,
-    };
-    let restored = restore_replica(&log, replica.state(), identity, support.pack());
-    let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
-    log_opened(config.node_id, &log, &restored);
-    if restored.is_blank() {
-        restored.abstention = abstention::reason(&cluster, builder.backups.clone(), &inbox)?;
-    }
-
-    let me = ReplicaId::new(config.node_id, log.incarnation());
-    advertise_listed(&mut cluster, me, stored_members(&restored));
-    let transport = TransportOptions {
-        listen: cluster.listen,
-        credentials: cluster.credentials.clone(),
-        incarnation: log.incarnation(),
-        facts: cluster.facts(&log, &restored),
-        reset_key: log.reset_key(),
-        idle_timeout: idle_timeout(config),
-        election_timeout_min_ms: config.election_timeout_min_ms,
-        heartbeat_interval_ms: config.heartbeat_interval_ms,
-        seed: seed(me),
-        mtu: None,
-        strict_expiry: cluster.strict_expiry,
-    };
-
-    let sink = {
-        let inbox = Arc::clone(&inbox);
-        Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
-    };
-    let network = attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
-
-    let files = &**log.files();
-    let transport = network.transport.as_ref();
-    if let Some(transport) = transport {
-        let inbox = Arc::clone(&inbox);
-        transport.on_failure(move |why| inbox.request(Request::Fail(why)));
-    }
-
-    check_start(&cluster, me, &restored.recovered, files, transport)?;
-    mark_state_in_memory(files, !replica.state().machine.info().on_disk);
-    if let Some(term) = builder.start_above_term {
-        raise_term(&cluster, me, &mut restored.recovered, term);
-    }
-
-    launch(builder, &cluster, restored, replica, log, network, inbox)
-}
-
-fn stored_members(restored: &Restored) -> Option<&Configuration> {
-    restored.recovered.configurations.last().map(|(_, members)| &**members)
-}
-
-/// A dead connection is closed after three election timeouts. Elections do not depend on that.
-fn idle_timeout(config: &RaftConfig) -> Duration {
-    Duration::from_millis(3 * config.election_timeout_max_ms).clamp(Duration::from_millis(500), Duration::from_secs(10))
-}
-
-fn open_log<M: Medium>(
-    identity: LogIdentity,
-    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
-    options: LogOptions,
-    inbox: Arc<Inbox>,
-) -> Result<LogStorage<M>, StartError> {
-    let storage = |error: OpenError| StartError::Storage(error.to_string());
-    let sink = Arc::new(move |event| inbox.enqueue(|queues| queues.log.push(event)));
-    let medium = open(sink, &options).map_err(storage)?;
-    LogStorage::open(medium, identity, options).map_err(storage)
-}
-
-/// Starts the threads of a node.
-fn launch<M: Medium, N: RaftNetwork>(
-    builder: NodeBuilder,
-    cluster: &Cluster,
-    restored: Restored,
-    replica: AnyReplica,
-    log: LogStorage<M>,
-    attached: Attached<N>,
-    inbox: Arc<Inbox>,
-) -> Result<AnyNode, StartError> {
-    let network = attached.network;
-    let listening = attached.listening;
-    let mut facts = cluster.facts(&log, &restored);
-    if facts.peer_address.is_empty() {
-        facts.peer_address = listening.to_string();
-    }
-
-    let me = ReplicaId::new(builder.config.node_id, log.incarnation());
-    let clock = Clock::start();
-    let applied = restored.applied;
-    let cluster_id = cluster.credentials.cluster();
-    let (view, new_applier) = replica.into_view(applied);
-    let mut context = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);
-
-    let addresses = Addresses::new(cluster, me, &facts.peer_address);
-    for mistake in addresses.mistakes(stored_members(&restored)) {
-        tracing::warn!(node = me.node, "{mistake}");
-    }
-    context.addresses = Some(addresses);
-    context.digests.every = builder.digest_every;
-    context.serde_checks = builder.serde_checks;
-    context.max_entry_bytes = log.max_entry_bytes();
-    context.large_commands = builder.large_commands;
-    context.limit(builder.budgets, applied);
-    let on_disk = context.machine.on_disk;
-    context.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
-    context.links = attached.transport.as_ref().map(TransportObserver::qualities).unwrap_or_default();
-    context.transport = attached.transport;
-    context.hub = attached.hub;
-    #[cfg(feature = "testing")]
-    {
-        context.advanced_at_start = builder.advanced_us;
-    }
-
-    // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
-    // a member that has lost its volume.
-    let is_intact = log.repairing().is_none();
-    context.began_empty = is_intact && log.last().index == 0;
-    context.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !context.began_empty);
-    context.may_found.send_replace(context.began_empty && !cluster.joins && !facts.abstains);
-    let context = Arc::new(context);
-
-    let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&context), new_applier, queue).map_err(StartError::Thread)?;
-    let folder = SnapshotFolder::new(log.files());
-    let snapshot_bytes = restored.stored.map_or(0, |stored| stored.sum.len);
-    let (snapshot_jobs, snapshotters) =
-        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &context).map_err(StartError::Thread)?;
-
-    let runtime = network.runtime().filter(|_| !builder.separate_driver);
-    let settings = Settings { lease_drift_ppm: builder.lease_drift_ppm, ..settings(&builder.config, me) };
-    let listed = cluster.listed();
-    let founding = cluster.founding(&listed, &facts);
-    let mut core = restored.core(me, settings, founding, clock.now());
-    core.set_hand_over_when_slow(builder.hand_over_when_slow);
-    let replayed = replay_end(&core);
-
-    let to_applier = jobs.clone();
-    let parts = Parts {
-        core,
-        log,
-        network,
-        // The applier outlives the driver.
-        apply: Box::new(move |job| drop(to_applier.send(job))),
-        context: Arc::clone(&context),
-        local_facts: facts,
-        has_fixed_address: !cluster.advertised().is_empty(),
-        listed,
-        snapshots: SnapshotParts {
-            options: builder.snapshots,
-            stored: restored.stored,
-            unused: restored.unused,
-            jobs: snapshot_jobs,
-        },
-        auto_join: builder.auto_join,
-    };
-
-    let driver = move || Driver::new(parts);
-    let started = event_loop::start(driver, Arc::clone(&context), jobs.clone(), snapshotters, runtime);
-    started.map_err(StartError::Thread)?;
-    replay(&context, replayed);
-    Ok(RaftNode::from_parts(context, jobs))
-}
-
-/// The last entry that can be applied without a leader. One whose skip is not known to be committed has to wait, and
-/// the other members may start only after this one.
-fn replay_end(core: &RaftCore) -> LogIndex {
-    let committed = core.committed_configuration();
-    let known = committed.map(|(_, committed)| committed.skipped.as_slice());
-    core.last_applicable(known.unwrap_or_default())
-}
-
-/// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered. Ends early
-/// if the replica fails.
-fn replay(context: &NodeContext, last: LogIndex) {
-    let ended = || *context.stopped.borrow() || context.published().failure.is_some();
-    while context.applied_index() < last && !ended() {
-        std::thread::sleep(REPLAY_POLL);
-    }
-}
-
-/// Differs for every node, so that their random timeouts do.
-fn seed(me: ReplicaId) -> u64 {
-    let Incarnation(bytes) = me.incarnation;
-    bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
-}
-
-pub(crate) fn settings(config: &RaftConfig, me: ReplicaId) -> Settings {
-    Settings {
-        election_timeout_min: config.election_timeout_min_ms * 1000,
-        election_timeout_max: config.election_timeout_max_ms * 1000,
-        heartbeat_interval: config.heartbeat_interval_ms * 1000,
-        max_inflight_bytes: limits::MAX_INFLIGHT,
-        max_inflight_appends: limits::MAX_INFLIGHT_APPENDS,
-        max_append_bytes: limits::MAX_APPEND,
-        lease_drift_ppm: None,
-        seed: seed(me),
-    }
-}
-
-impl Cluster {
-    /// The other members in the settings.
-    fn listed(&self) -> Vec<PeerAddress> {
-        let me = self.credentials.node();
-        let others = self.members.iter().filter(|member| member.node != me);
-        let address =
-            others.map(|member| PeerAddress { node: member.node, incarnation: None, address: member.address.clone() });
-        address.collect()
-    }
-
-    fn founding(&self, listed: &[PeerAddress], facts: &LocalFacts) -> BootstrapMembers {
-        BootstrapMembers {
-            // A node that joins never founds a cluster.
-            others: if self.joins { Vec::new() } else { listed.iter().map(|peer| peer.node).collect() },
-            single: self.single,
-            peer_address: facts.peer_address.clone(),
-            client_endpoint: facts.client_endpoint.clone(),
-        }
-    }
-
-    /// The facts for the first hello to the peers.
-    fn facts<M: Medium>(&self, log: &LogStorage<M>, restored: &Restored) -> LocalFacts {
-        restored.facts(log.meta_seq(), self.advertised(), self.client_endpoint.clone())
-    }
-
-    /// The address that others dial; empty if it is known only once the listener is bound.
-    fn advertised(&self) -> String {
-        match &self.advertise {
-            Some(address) => address.clone(),
-            None if self.listen.port() == 0 || self.listen.ip().is_unspecified() => String::new(),
-            None => self.listen.to_string(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::core::Recovered;
-    use crate::types::LogId;
-
-    /// The first member to start would wait for a quorum.
-    #[test]
-    fn a_start_does_not_wait_for_an_entry_with_an_uncommitted_skip() {
-        let skips = Configuration { skipped: vec![5], ..Configuration::default() };
-        let recovered = Recovered {
-            last: LogId::new(1, 9),
-            terms: vec![LogId::new(1, 1)],
-            configurations: vec![(1, Arc::default()), (9, Arc::new(skips))],
-            ..Recovered::default()
-        };
-        let me = ReplicaId::default();
-        let settings = settings(&RaftConfig::default(), me);
-        let mut core = RaftCore::new(me, settings, recovered, BootstrapMembers::default(), 0);
-        core.recover_commit(8);
-        assert_eq!(replay_end(&core), 4);
-        core.recover_commit(9);
-        assert_eq!(replay_end(&core), 9);
-    }
-
-    #[tokio::test]
-    async fn options_are_checked_and_reach_the_node() {
-        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
-        let dir = tempfile::tempdir().expect("a directory");
-        let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
-        let mut valid = RaftNode::builder(RaftConfig::default());
-
-        let mut wrong = [valid.clone(), valid.clone(), valid.clone(), valid.clone()];
-        wrong[0].config.heartbeat_interval_ms = 0;
-        wrong[1].snapshots.chunk_bytes = 0;
-        wrong[2].config.node_id = 2;
-        wrong[3].large_commands = true; // The router refuses it.
-        let threads = [0, 33].map(|count| valid.clone().network_threads(count));
-        for builder in wrong.into_iter().chain(threads) {
-            let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
-            assert!(matches!(refused.await, Err(StartError::Config(_))));
-        }
-
-        for (listen, advertised) in [("127.0.0.1:0", ""), ("0.0.0.0:7", ""), ("127.0.0.1:7", "127.0.0.1:7")] {
-            let cluster = cluster.clone().listen(listen.parse().expect("an address"));
-            assert_eq!(cluster.advertised(), advertised);
-            assert_eq!(cluster.advertise("a:1").advertised(), "a:1");
-        }
-
-        valid = valid.log(LogOptions { segment_bytes: 9 << 20, allow_unsupported_fs: true, ..LogOptions::default() });
-        let builder = valid.digest_every(0).lease_reads(1000);
-        let node = builder.start(DefaultStateMachine::new(), cluster).await.expect("starts");
-        let leased = async {
-            while node.context().lease_index(|| 0).is_none() {
-                tokio::time::sleep(REPLAY_POLL).await;
-            }
-        };
-        let leased = tokio::time::timeout(Duration::from_secs(30), leased).await;
-        leased.expect("it leads, with a lease");
-
-        assert_eq!(node.context().digests.every, 1);
-        assert!(!node.status().certificates.is_empty());
-
-        node.shutdown().await;
-        let segment = dir.path().join("seg-0000000000000001.wal").metadata();
-        assert_eq!(segment.expect("a segment").len(), 9 << 20);
+        NodeBuilder::new(config).start(state_machine, peers).await
     }
 }

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use super::builder::{Attached, NodeBuilder, Starting};
+use super::builder::NodeBuilder;
+use super::launch::{Attached, Starting, start_on};
 use crate::config::{Cluster, limits};
 use crate::network::InProcessHub;
 use crate::node::handle::RaftNode;
@@ -32,10 +33,10 @@ impl NodeBuilder {
         };
 
         let smallest = LogOptions {
-            segment_bytes: if self.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
+            segment_bytes: if self.options.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
             ..LogOptions::default()
         };
-        Box::pin(self.log(smallest).start_on(replica, cluster, open, attach))
+        Box::pin(start_on(self.log(smallest).options, replica, cluster, open, attach))
     }
 }
 

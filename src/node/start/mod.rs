@@ -1,4 +1,4 @@
-//! Starting a node: its options, the state in its directory, and its threads.
+//! Starting a node: its builder, the state in its directory, and its threads.
 
 pub(crate) mod abstention;
 pub(crate) mod builder;
@@ -6,6 +6,7 @@ pub(crate) mod foreign_files;
 pub(crate) mod founding;
 #[cfg(feature = "testing")]
 mod in_memory;
+pub(crate) mod launch;
 pub(crate) mod lines;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod one_thread;

@@ -3,26 +3,26 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use super::builder::settings;
+use super::launch::settings;
 use super::restore::restore_replica;
 use super::restore_error::ReplicaRestoreError;
 use crate::concurrency::lock;
-use crate::config::{RaftConfig, limits};
+use crate::config::limits;
 use crate::core::BootstrapMembers;
 use crate::network::{EventSink, LocalFacts, PeerAddress, RaftNetwork};
 use crate::node::apply::applied::Applied;
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
+use crate::node::context::{ContextParts, NodeContext};
 use crate::node::driver::{Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Request};
+use crate::node::options::NodeOptions;
 use crate::node::untyped::info::MachineInfo;
 use crate::snapshot::SnapshotOptions;
 use crate::state_machine::StateMachine;
-use crate::types::{ClusterId, Micros, NodeId, ReplicaId};
-use crate::wal::{LogIdentity, LogStorage, Medium, MediumEvent};
+use crate::types::{ClusterId, LogId, Micros, NodeId, ReplicaId};
+use crate::wal::{LogIdentity, LogOptions, LogStorage, Medium, MediumEvent};
 
 /// The cluster of these nodes.
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -38,6 +38,18 @@ pub(crate) fn identity(node: NodeId) -> LogIdentity {
 pub(crate) fn log_sink(inbox: &Arc<Inbox>) -> Arc<dyn Fn(MediumEvent) + Send + Sync> {
     let inbox = Arc::clone(inbox);
     Arc::new(move |event| inbox.enqueue(|queues| queues.log.push(event)))
+}
+
+/// The context of a node without a listener. `applied` is the entry that `state` reflects, with the log time there.
+pub(crate) fn simulated_context<S: StateMachine>(
+    me: ReplicaId,
+    state: ReplicaState<S>,
+    applied: (LogId, Micros),
+    options: NodeOptions,
+    parts: ContextParts,
+) -> NodeContext {
+    let view = Arc::new(StateView::new(state, applied));
+    NodeContext::new(me, CLUSTER, ([127, 0, 0, 1], 1).into(), options, view, parts)
 }
 
 /// A driver, an applier and the jobs between them.
@@ -59,7 +71,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         machine: S,
         inbox: Arc<Inbox>,
         (node, nodes, now): (NodeId, NodeId, Micros),
-        (options, snapshot_jobs): (SnapshotOptions, SnapshotSink),
+        (snapshots, snapshot_jobs): (SnapshotOptions, SnapshotSink),
         plug_in: impl FnOnce(ReplicaId, &LocalFacts, EventSink) -> N,
     ) -> Result<Self, ReplicaRestoreError> {
         let me = ReplicaId::new(node, log.incarnation());
@@ -75,13 +87,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         };
         let network = plug_in(me, &facts, sink);
 
-        let listen = ([127, 0, 0, 1], 1).into();
-        let clock = Clock::start();
-        let view = Arc::new(StateView::new(state, restored.applied));
-        let mut context = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
-        context.max_entry_bytes = log.max_entry_bytes();
-        context.large_commands = large_commands;
-        let context = Arc::new(context);
+        let options = NodeOptions {
+            log: LogOptions { max_entry_bytes: log.max_entry_bytes(), ..LogOptions::default() },
+            snapshots,
+            large_commands,
+            ..NodeOptions::default()
+        };
+        let parts = ContextParts { inbox, ..ContextParts::default() };
+        let context = Arc::new(simulated_context(me, state, restored.applied, options, parts));
 
         let jobs = Jobs::default();
         let listed = listed(node, nodes);
@@ -91,11 +104,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             others: listed.iter().map(|peer| peer.node).collect(),
             ..BootstrapMembers::default()
         };
-        let config = RaftConfig { node_id: node, ..RaftConfig::default() };
-        let settings = settings(&config, me);
 
         let driver = Driver::new(Parts {
-            core: restored.core(me, settings, founding, now),
+            core: restored.core(me, settings(&context.options, me), founding, now),
             log,
             network,
             apply: {
@@ -106,8 +117,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             local_facts: facts,
             has_fixed_address: true,
             listed,
-            snapshots: SnapshotParts { options, stored: restored.stored, unused: restored.unused, jobs: snapshot_jobs },
-            auto_join: false,
+            snapshots: SnapshotParts { stored: restored.stored, unused: restored.unused, jobs: snapshot_jobs },
         });
         Ok(Self { applier: Applier::alone(Arc::clone(&context)), context, driver, jobs })
     }

@@ -15,7 +15,7 @@ use crate::node::driver::SnapshotSink;
 use crate::node::inbox::Request;
 use crate::node::panics::panic_text;
 use crate::os::heap;
-use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
+use crate::snapshot::{Pace, SnapshotFolder};
 use crate::wal::Files;
 
 /// Decoding a deep state takes far more stack than writing it, and reading it back must not end the process.
@@ -75,7 +75,6 @@ pub(crate) struct Snapshotters {
 /// `snapshot_bytes` is the size of the snapshot that the node has started from.
 pub(super) fn start_snapshotters<F: Files>(
     folder: &SnapshotFolder<F>,
-    options: &SnapshotOptions,
     snapshot_bytes: u64,
     context: &Arc<NodeContext>,
 ) -> std::io::Result<(SnapshotSink, Snapshotters)> {
@@ -86,7 +85,7 @@ pub(super) fn start_snapshotters<F: Files>(
         let (jobs, queue) = mpsc::channel();
         let context = Arc::clone(context);
         let state_bytes = Arc::clone(&state_bytes);
-        let mut snapshotter = Snapshotter::new(folder.clone(), pace).reading_back(context.serde_checks.read_back);
+        let mut snapshotter = Snapshotter::new(folder.clone(), pace).reading_back(!context.options.skips_read_back);
         if context.machine.on_disk {
             let context = Arc::clone(&context);
             snapshotter = snapshotter.for_store(Box::new(move || context.import_needs_room()));
@@ -114,7 +113,7 @@ pub(super) fn start_snapshotters<F: Files>(
         Ok::<_, std::io::Error>(jobs)
     };
 
-    let writing_pace = pace(options.write_bytes_per_second, &stop);
+    let writing_pace = pace(context.options.snapshots.write_bytes_per_second, &stop);
     let writing = start("snapshot", writing_pace, heap::CAN_TRIM)?;
     let transfer = start("transfer", pace(u64::MAX, &stop), false)?;
 

@@ -10,12 +10,11 @@ use crate::entry::{entries_in, frame};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
+use crate::node::context::ContextParts;
+use crate::node::options::NodeOptions;
 use crate::node::proposal::envelope::{InSession, encode};
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::node::start::one_thread::CLUSTER;
+use crate::node::start::one_thread::simulated_context;
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::{ApplyContext, Batch, Cause, Changes, CommandError, DiskStateMachine};
 use crate::state_machine::{Frozen, OnDisk, RestoreError, StateMachine, StoreError};
@@ -106,11 +105,9 @@ fn replica<S: StateMachine>(
     machine: S,
     (batch, frozen, panics): (usize, LogIndex, bool),
 ) -> (Vec<(LogIndex, u128)>, (LogId, u64, u128)) {
-    let (me, at, state) = (ReplicaId::default(), ([127, 0, 0, 1], 1), ReplicaState::new(machine));
-    let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
-    let view = Arc::new(StateView::new(state, start));
-    let mut context = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
-    context.digests.every = 2;
+    let (me, state) = (ReplicaId::default(), ReplicaState::new(machine));
+    let options = NodeOptions { digest_every: Some(2), ..NodeOptions::default() };
+    let context = simulated_context(me, state, Default::default(), options, ContextParts::default());
     let (context, entries) = (Arc::new(context), entries());
     let mut applier = Applier::<S>::alone(Arc::clone(&context));
 

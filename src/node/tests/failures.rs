@@ -16,14 +16,14 @@ use crate::node::apply::applier::{Applier, ApplyJob, Restoring};
 use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::{Put, ReplicaState};
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
+use crate::node::context::{ContextParts, NodeContext};
 use crate::node::inbox::{Inbox, Queues, ReadWaiter, Request};
+use crate::node::options::NodeOptions;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
+use crate::node::start::one_thread::simulated_context;
 use crate::node::start::threads::start_applier;
-use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
+use crate::types::{EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{Crash, LogOptions, SyncFault, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
@@ -180,18 +180,8 @@ pub(super) struct Alone {
 impl Alone {
     pub(super) fn new() -> Self {
         let me = ReplicaId::new(1, Incarnation([1; 16]));
-        let (cluster, address) = (ClusterId([7; 16]), ([127, 0, 0, 1], 1).into());
-        let inbox: Arc<Inbox> = Arc::default();
         let state = ReplicaState::new(Journal::default());
-        let context = NodeContext::new(
-            me,
-            cluster,
-            address,
-            Clock::start(),
-            inbox,
-            Arc::new(StateView::new(state, Default::default())),
-            Default::default(),
-        );
+        let context = simulated_context(me, state, Default::default(), NodeOptions::default(), ContextParts::default());
         Self { context: Arc::new(context), answers: Vec::new() }
     }
 

@@ -15,14 +15,13 @@ use crate::error::{LeadershipError, ReadError, SnapshotError, TransferError, Wai
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
+use crate::node::context::ContextParts;
 use crate::node::handle::members::member_info;
 use crate::node::inbox::{Queues, Request};
+use crate::node::options::NodeOptions;
 use crate::node::proposal::envelope::{self, InSession, encode};
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::node::start::one_thread::CLUSTER;
+use crate::node::start::one_thread::simulated_context;
 use crate::node::{ChangeOptions, PeerStatus, PipelineTicket, ProposeOptions, RaftNode};
 use crate::node::{ReadConsistency, ReadOptions};
 use crate::quic::{RaftTransport, TransportOptions, certs};
@@ -49,12 +48,11 @@ fn bind(certs: &certs::GeneratedCerts, node: NodeId) -> RaftTransport {
 }
 
 fn undriven_over(transport: &RaftTransport) -> RaftNode {
-    let (me, at) = (ReplicaId::new(2, Incarnation([2; 16])), ([127, 0, 0, 1], 0));
-    let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
-    let view = Arc::new(StateView::new(ReplicaState::new(Router::new()), start));
-    let mut context = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
-    context.budgets.queued = 2;
-    context.transport = Some(transport.observer());
+    let me = ReplicaId::new(2, Incarnation([2; 16]));
+    let mut options = NodeOptions::default();
+    options.budgets.queued = 2;
+    let parts = ContextParts { transport: Some(transport.observer()), ..ContextParts::default() };
+    let context = simulated_context(me, ReplicaState::new(Router::new()), Default::default(), options, parts);
     RaftNode::from_parts(Arc::new(context), mpsc::channel().0).into_typed()
 }
 

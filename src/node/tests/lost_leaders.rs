@@ -263,7 +263,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
     }
     drivers.transfer(leader, None);
 
-    let most = drivers.node(leader).context.budgets.queued;
+    let most = drivers.node(leader).context.options.budgets.queued;
     let ask = |drivers: &Drivers| {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, "", reply, 10 * MILLI);

@@ -12,12 +12,11 @@ use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
+use crate::node::context::{ContextParts, NodeContext};
 use crate::node::inbox::Queues;
+use crate::node::options::NodeOptions;
 use crate::node::proposal::envelope::encode;
-use crate::node::start::one_thread::CLUSTER;
+use crate::node::start::one_thread::simulated_context;
 use crate::snapshot::SnapshotFolder;
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{EntryKind, LogId, ReplicaId};
@@ -89,13 +88,10 @@ impl Fixture {
     /// A fixture that starts from a snapshot of `bytes` at entry `index`, and has timed no copy.
     fn restored(index: u64, bytes: u64) -> Self {
         let me = ReplicaId::default();
-        let at = ([127, 0, 0, 1], 1);
         let start = (LogId::new(index.min(1), index), 0);
         let mut state = ReplicaState::new(InMemory::new(Count(index)));
         state.restored_bytes = bytes;
-        let view = Arc::new(StateView::new(state, start));
-        let (clock, inbox) = (Clock::start(), Arc::default());
-        let context = Arc::new(NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start));
+        let context = Arc::new(simulated_context(me, state, start, NodeOptions::default(), ContextParts::default()));
         let applier = Applier::new(Arc::clone(&context));
         Self { context, applier }
     }

@@ -8,12 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use super::origins::{FROM_KUBERNETES, Origins};
 use crate::backup::{Automatic, BackupLimits};
-use crate::config::Budgets;
+use crate::config::{Budgets, ConfigError, RaftConfig};
 use crate::grpc::server::budget::DEFAULT_BUDGET;
 use crate::grpc::{BackupOptions, EdgeLimits};
+use crate::node::options::NodeOptions;
 use crate::quic::{KeyAccess, Secret};
+use crate::server::failure::Failure;
 use crate::server::logging::Format;
 use crate::snapshot::SnapshotOptions;
+use crate::wal::LogOptions;
 
 /// All settings of a node. Unknown keys are errors, so that a misspelt one does not silently leave the default.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -104,7 +107,7 @@ pub(crate) struct Raft {
 
 impl Default for Raft {
     fn default() -> Self {
-        let config = crate::config::RaftConfig::default();
+        let config = RaftConfig::default();
         Self {
             election_timeout_min_ms: config.election_timeout_min_ms,
             election_timeout_max_ms: config.election_timeout_max_ms,
@@ -312,17 +315,6 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
-    pub(crate) fn budgets(&self) -> Budgets {
-        Budgets {
-            queued: self.queued,
-            uncommitted_bytes: self.uncommitted_bytes,
-            watch_history_bytes: self.watch_history_bytes,
-            watch_behind_bytes: self.watch_behind_bytes,
-        }
-    }
-}
-
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Backup {
@@ -417,6 +409,51 @@ fn default_peer_listen() -> String {
 }
 
 impl Config {
+    /// The options of the node with this id, which are not checked yet.
+    pub(crate) fn node_options(&self, node_id: u64) -> NodeOptions {
+        let Self { node, raft, wal, limits, .. } = self;
+        let log = LogOptions::default();
+        NodeOptions {
+            raft: RaftConfig {
+                node_id,
+                election_timeout_min_ms: raft.election_timeout_min_ms,
+                election_timeout_max_ms: raft.election_timeout_max_ms,
+                heartbeat_interval_ms: raft.heartbeat_interval_ms,
+            },
+            log: LogOptions {
+                segment_bytes: wal.segment_bytes.unwrap_or(log.segment_bytes),
+                hot_bytes: wal.hot_bytes.unwrap_or(log.hot_bytes),
+                pool_segments: wal.pool_segments.unwrap_or(log.pool_segments),
+                allow_unsupported_fs: wal.allow_unsupported_fs,
+                ..log
+            },
+            budgets: Budgets {
+                queued: limits.queued,
+                uncommitted_bytes: limits.uncommitted_bytes,
+                watch_history_bytes: limits.watch_history_bytes,
+                watch_behind_bytes: limits.watch_behind_bytes,
+            },
+            direct_writes: wal.direct_writes.unwrap_or_default(),
+            lease_drift_ppm: raft.lease_drift_ppm,
+            start_above_term: raft.start_above_term,
+            snapshots: self.snapshots.clone(),
+            auto_join: node.auto_join,
+            hand_over_when_slow: node.hand_over_when_slow,
+            hold_upgrades: node.hold_upgrades,
+            large_commands: node.large_commands,
+            separate_driver: node.separate_driver,
+            network_threads: node.network_threads,
+            ..NodeOptions::default()
+        }
+    }
+
+    /// Puts the section before an error about an option. No other section has a key of the same name.
+    pub(crate) fn in_its_section(&self, error: &ConfigError) -> Failure {
+        let mut sections = toml::Table::try_from(self).unwrap_or_default().into_iter();
+        let section = sections.find(|(_, keys)| keys.get(error.key).is_some());
+        Failure::new(section.map_or(error.to_string(), |(section, _)| format!("[{section}]: {error}")))
+    }
+
     /// Resolves relative paths against `base`, the directory of the settings file, so that the working
     /// directory does not matter.
     pub(super) fn rebase(&mut self, base: &Path) {

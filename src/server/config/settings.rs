@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use toml::{Table, Value};
 
+use super::file::Config;
 use super::origins::Origins;
 use crate::quic::Secret;
 use crate::server::units::Unit;
@@ -152,22 +153,14 @@ pub(super) fn as_toml(text: &str) -> Option<Value> {
     format!("value = {text}").parse::<Table>().ok()?.remove("value")
 }
 
-/// Whether a key is text, also where its value looks like a number, such as a directory `2026`.
+/// Whether a key is text, also where its value looks like a number, such as a directory `2026`. That is so if
+/// its field takes no value of another type.
 fn is_text(section: &str, key: &str) -> bool {
-    !matches!(
-        (section, key),
-        (
-            "node",
-            "id" | "auto_join"
-                | "hand_over_when_slow"
-                | "hold_upgrades"
-                | "large_commands"
-                | "separate_driver"
-                | "network_threads"
-                | "group_readable_keys"
-        ) | ("raft" | "wal" | "snapshots" | "limits", _)
-            | ("peers", "list" | "single" | "join" | "strict_expiry")
-            | ("edge", "hosts" | "company_roles" | "max_connection_age_s" | "request_budget_bytes")
-            | ("edge", "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere")
-    ) && (section != "backup" || matches!(key, "dir" | "plaintext_listen"))
+    let accepts = |sample| {
+        let required = "node = { id = 1, data_dir = '' }\npeers = {}".parse().expect("this is TOML");
+        let mut probe = Settings::new(required, "");
+        probe.set(section, key, sample, "").is_ok() && probe.table.try_into::<Config>().is_ok()
+    };
+    let others = [Value::Boolean(true), Value::Integer(1), Value::Array(Vec::new()), Value::Table(Table::new())];
+    !others.into_iter().any(accepts)
 }

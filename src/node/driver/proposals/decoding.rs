@@ -42,7 +42,7 @@ impl Decoder {
         let inbox = Arc::clone(&context.inbox);
         let span = context.labels().span();
         let machine = context.machine;
-        let large = context.large_commands;
+        let large = context.options.large_commands;
         let name = format!("raft-{}-decode", context.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
             let _cluster = span.entered();
@@ -148,7 +148,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             proposal.kind == EntryKind::Command && (len > SMALL || self.context.clock.now() > now.mono + EARLY)
         });
         let machine = self.context.machine;
-        let large = self.context.large_commands;
+        let large = self.context.options.large_commands;
         let check_here = || check(machine, large, proposal.kind, &proposal.payload);
 
         if decoder.is_none() && decoding.waiting.is_empty() {
@@ -156,7 +156,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return self.accept(proposal, from, verdict);
         }
 
-        let budgets = &self.context.budgets;
+        let budgets = &self.context.options.budgets;
         let exceeds_bytes = !decoding.waiting.is_empty() && decoding.bytes + len > budgets.uncommitted_bytes;
         if decoding.waiting.len() >= budgets.queued || exceeds_bytes {
             proposal.answer(Err(LeaderLimit::QUEUE.used_up()));

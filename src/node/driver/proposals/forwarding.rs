@@ -158,7 +158,7 @@ fn add_forward(
     };
 
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
-    let budgets = &context.budgets;
+    let budgets = &context.options.budgets;
     let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
     let Some(ticket) = context.forwarded.sending(proposal.payload.len(), limit) else {
         return proposal.answer(Err(ProposeError::Overloaded {

@@ -17,15 +17,14 @@ use super::*;
 use crate::entry::frame;
 use crate::node::apply::applier::{Applier, ApplyJob, Restoring};
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
-use crate::node::inbox::Inbox;
+use crate::node::context::{ContextParts, NodeContext};
+use crate::node::options::NodeOptions;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::start::one_thread::simulated_context;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{Cause, Changes, RecordEncoder, StateMachine};
-use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId};
+use crate::types::{EntryKind, Incarnation, LogId, LogIndex, ReplicaId};
 
 type Router = RouterStateMachine;
 
@@ -44,14 +43,11 @@ impl Alone {
 
     fn with_limits(history: usize, behind: usize) -> Self {
         let me = ReplicaId::new(1, Incarnation([1; 16]));
-        let (cluster, address) = (ClusterId([7; 16]), ([127, 0, 0, 1], 1).into());
-        let inbox: Arc<Inbox> = Arc::default();
         let state = ReplicaState::new(Router::new());
-        let begin = (LogId::default(), 0);
-        let clock = Clock::start();
-        let view = Arc::new(StateView::new(state, begin));
-        let mut context = NodeContext::new(me, cluster, address, clock, inbox, view, begin);
-        context.feed = Feed::with_limits(0, 0, history, behind);
+        let mut options = NodeOptions::default();
+        options.budgets.watch_history_bytes = history;
+        options.budgets.watch_behind_bytes = behind;
+        let mut context = simulated_context(me, state, Default::default(), options, ContextParts::default());
         let behind = Arc::<AtomicU64>::default();
         context.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
         let context = Arc::new(context);

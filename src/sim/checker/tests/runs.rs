@@ -12,11 +12,11 @@ use super::super::{STEPS, replay};
 use super::*;
 use crate::error::ProposeError;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::apply::state_view::StateView;
-use crate::node::clock::Clock;
-use crate::node::context::NodeContext;
-use crate::node::inbox::{Inbox, Queues};
+use crate::node::context::{ContextParts, NodeContext};
+use crate::node::inbox::Queues;
+use crate::node::options::NodeOptions;
 use crate::node::proposal::pending::PendingProposal;
+use crate::node::start::one_thread::simulated_context;
 use crate::node::untyped::response::AnyResponse;
 use crate::sim::clients::{Clients, Route};
 use crate::sim::invariants::Invariants;
@@ -25,7 +25,7 @@ use crate::sim::{Plan, RegisterCommand, RegisterWorkload, Registers, SimOptions,
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::random::Random;
 use crate::types::test_tier::by_tier;
-use crate::types::{ClusterId, Incarnation, Micros, ReplicaId};
+use crate::types::{Incarnation, Micros, ReplicaId};
 
 fn options(seed: u64, chaos_us: Micros) -> SimOptions {
     SimOptions { chaos_us, truth_every: by_tier(97, 7), ..SimOptions::new(seed) }
@@ -269,23 +269,13 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let me = ReplicaId::new(1, Incarnation::default());
-        let address = ([127, 0, 0, 1], 1).into();
-        let (clock, inbox) = (Clock::start(), Arc::<Inbox>::default());
-        let cluster = ClusterId([7; 16]);
         let state = ReplicaState::new(Registers::default());
+        let context = simulated_context(me, state, Default::default(), NodeOptions::default(), ContextParts::default());
         Self {
             clients: Clients::new(1, false),
             invariants: Invariants::new(false),
             route: Route::Direct,
-            context: Arc::new(NodeContext::new(
-                me,
-                cluster,
-                address,
-                clock,
-                inbox,
-                Arc::new(StateView::new(state, Default::default())),
-                Default::default(),
-            )),
+            context: Arc::new(context),
         }
     }
 
