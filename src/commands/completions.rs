@@ -1,42 +1,22 @@
-//! `conveyor-raft completions` and `man`, generated from the command line.
+//! `completions`, generated from the command line.
 
-use std::io;
-use std::path::PathBuf;
+use std::io::{self, Write};
 
-use clap::{Args, Command, Subcommand};
+use clap::{Args, Command};
 use clap_complete::Shell;
 
 use crate::commands::output;
-use crate::server::failure::{Context, Failure};
-
-// A doc comment here would become the help of the program.
-#[derive(Debug, Subcommand)]
-pub(crate) enum HelpCommand {
-    Completions(CompletionsArgs),
-    Man(ManArgs),
-}
+use crate::server::failure::Failure;
 
 /// Print shell completions.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  \
-    conveyor-raft completions bash > /usr/share/bash-completion/completions/conveyor-raft")]
+#[command(after_help = "Example:\n  source <(conveyor-raft completions bash)")]
 pub(crate) struct CompletionsArgs {
     /// Shell
-    shell: clap_complete::Shell,
+    shell: Shell,
 }
 
-/// Print the manual page, or write one page per command.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  \
-    conveyor-raft man | man -l -\n  \
-    conveyor-raft man --dir /usr/share/man/man1")]
-pub(crate) struct ManArgs {
-    /// Write conveyor-raft.1 and a page for each command to this existing directory
-    #[arg(long)]
-    dir: Option<PathBuf>,
-}
-
-pub(crate) fn completions(args: &CompletionsArgs, mut program: Command) -> Result<(), Failure> {
+pub(crate) fn run(args: &CompletionsArgs, mut program: Command) -> Result<(), Failure> {
     let name = program.get_name().to_owned();
     let mut text = Vec::new();
     clap_complete::generate(args.shell, &mut program, name, &mut text);
@@ -46,20 +26,6 @@ pub(crate) fn completions(args: &CompletionsArgs, mut program: Command) -> Resul
         // completes nothing below them.
         text = text.replace("__subcmd__", "__");
     }
-    print(text.as_bytes());
+    output::written(io::stdout().write_all(text.as_bytes()));
     Ok(())
-}
-
-pub(crate) fn man(args: &ManArgs, program: Command) -> Result<(), Failure> {
-    if let Some(dir) = &args.dir {
-        return clap_mangen::generate_to(program, dir).context(format!("cannot write to {}", dir.display()));
-    }
-    let mut text = Vec::new();
-    clap_mangen::Man::new(program).render(&mut text)?;
-    print(&text);
-    Ok(())
-}
-
-fn print(text: &[u8]) {
-    output::written(io::Write::write_all(&mut io::stdout(), text));
 }

@@ -52,16 +52,16 @@ pub(crate) struct ProposeArgs {
     /// Commands, each a JSON object
     #[arg(
         value_name = "COMMAND",
-        conflicts_with = "input",
-        required_unless_present = "input",
+        conflicts_with = "file",
+        required_unless_present = "file",
         allow_negative_numbers = true
     )]
     commands: Vec<String>,
 
     /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
     /// standard input
-    #[arg(long, visible_alias = "file", value_name = "FILE|-")]
-    input: Option<PathBuf>,
+    #[arg(long, value_name = "FILE|-")]
+    file: Option<PathBuf>,
 
     /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type, and
     /// responses are printed as JSON. docs/shell.md has the forms for bytes, large integers and other keys than strings
@@ -77,7 +77,7 @@ pub(crate) struct ProposeArgs {
         require_equals = true,
         default_missing_value = "1",
         value_parser = crate::commands::pace::factor,
-        requires = "input"
+        requires = "file"
     )]
     pace: Option<f64>,
 
@@ -107,20 +107,16 @@ pub(crate) struct SerdeProposeArgs {
     /// Commands, each a JSON value
     #[arg(
         value_name = "COMMAND",
-        conflicts_with = "input",
-        required_unless_present = "input",
+        conflicts_with = "file",
+        required_unless_present = "file",
         allow_negative_numbers = true
     )]
     commands: Vec<String>,
 
     /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
     /// standard input
-    #[arg(long, visible_alias = "file", value_name = "FILE|-")]
-    input: Option<PathBuf>,
-
-    // A script that was written for `conveyor-raft` keeps working.
-    #[arg(long, hide = true)]
-    serde: bool,
+    #[arg(long, value_name = "FILE|-")]
+    file: Option<PathBuf>,
 
     /// Let a follower forward commands to the leader, for clients that cannot reach every node
     #[arg(long)]
@@ -211,15 +207,15 @@ pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
 
 /// The `propose` of a host that has a serde state.
 pub(super) async fn run_for_serde_state(args: SerdeProposeArgs, parse: Parse<SerdeCommand>) -> Result<(), Failure> {
-    let SerdeProposeArgs { client, commands, input, serde: _, forward } = args;
-    let args = ProposeArgs { client, commands, input, serde: true, pace: None, forward };
+    let SerdeProposeArgs { client, commands, file, forward } = args;
+    let args = ProposeArgs { client, commands, file, serde: true, pace: None, forward };
     let unserved = format!("{NO_SERDE_STATE}: check that the endpoints belong to this service");
     propose_all(args, parse, Some(&unserved)).await
 }
 
 /// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
 async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: Option<&str>) -> Result<(), Failure> {
-    let source = match args.input {
+    let source = match args.file {
         Some(path) => Source::open_as(&path, C::SHAPE)?,
         None => Source::of_arguments(args.commands, C::SHAPE),
     };

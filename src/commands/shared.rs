@@ -22,7 +22,6 @@ pub(super) enum SharedCommand {
     Top(top::TopArgs),
     Health(health::HealthArgs),
     Members(members::MembersArgs),
-    #[command(visible_alias = "transfer")]
     TransferLeadership(leadership::TransferArgs),
     Leave(leadership::LeaveArgs),
     Snapshot(snapshot::SnapshotArgs),

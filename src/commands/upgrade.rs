@@ -31,11 +31,8 @@ enum UpgradeCommand {
     /// All members must be connected, run the new program and have applied the log with it. Advice, such as that about
     /// differing digests, is shown but prevents nothing, so read `upgrade status` first. Works at any member, and is
     /// safe to repeat. Needs an operator certificate.
-    #[command(
-        visible_alias = "finalise",
-        after_help = "Example:\n  \
-            conveyor-raft upgrade finalize --endpoint https://10.0.0.1:50051 --certs certs"
-    )]
+    #[command(after_help = "Example:\n  \
+            conveyor-raft upgrade finalize --endpoint https://10.0.0.1:50051 --certs certs")]
     Finalize(ClientArgs),
 }
 

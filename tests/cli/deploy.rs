@@ -496,7 +496,7 @@ fn one_command_starts_three_processes_and_stops_them() {
         assert!(ended.is_none() && begun.elapsed() < TIMEOUT, "{ended:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
-    let members = ask(&["members", "show"]);
+    let members = ask(&["members", "list"]);
     let shown = String::from_utf8_lossy(&members.stdout).into_owned();
     assert_eq!(shown.matches(" voter ").count(), 3, "{shown}");
     let top = ask(&["top", "--once"]);

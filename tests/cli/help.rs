@@ -1,4 +1,4 @@
-//! Completions, manual pages and `config check`.
+//! Completions, help and `config check`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -34,22 +34,6 @@ fn bash_accepts_its_completions() {
     fs::write(&file, script).expect("written");
     let output = Command::new("bash").arg(file.path()).output().expect("runs");
     assert_eq!(stdout(&output).trim(), "cleanup", "{}", stderr(&output));
-}
-
-#[test]
-fn there_is_a_manual_page_for_each_command() {
-    let page = stdout(&run(&["man"]));
-    assert!(page.contains(".TH conveyor-raft 1"), "{page}");
-    let dir = tempfile::tempdir().expect("directory");
-    let path = dir.path().to_str().expect("UTF-8");
-    let output = run(&["man", "--dir", path]);
-    assert!(output.status.success(), "{}", stderr(&output));
-    for name in ["conveyor-raft", "conveyor-raft-serve", "conveyor-raft-top", "conveyor-raft-backup-restore"] {
-        let page = fs::read_to_string(dir.path().join(format!("{name}.1")));
-        assert!(page.is_ok_and(|page| page.contains(".SH DESCRIPTION")), "{name}");
-    }
-    let nowhere = run(&["man", "--dir", "/nowhere/at/all"]);
-    assert_eq!(nowhere.status.code(), Some(1));
 }
 
 #[test]
@@ -121,7 +105,7 @@ fn silent_nodes_delay_a_command_by_its_timeout_only() {
     assert!(said.contains("does not answer in time"), "{said}");
     // One after the other, they would take forty seconds.
     let begun = Instant::now();
-    ask(&["members", "show"], &endpoints);
+    ask(&["members", "list"], &endpoints);
     let took = begun.elapsed();
     assert!(took < Duration::from_secs(35), "{took:?}");
 }

@@ -211,7 +211,7 @@ async fn each_refuses_the_other(old: &Site, new: &Site) {
     let stranger = new.start(2);
     wait_for(new, 2, |status| status["node_id"] == 2).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let seen = runs(old, 1, &["members", "show"]);
+    let seen = runs(old, 1, &["members", "list"]);
     assert_eq!(seen["waiting"], Value::Null, "{seen}");
     stranger.kill();
     fs::write(&config, kept).expect("settings");

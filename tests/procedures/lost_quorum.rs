@@ -44,7 +44,7 @@ fn members(site: &Site, args: &[&str]) -> String {
 }
 
 fn is_waiting(site: &Site, node: u64) -> bool {
-    let view = members(site, &["show", "--json"]);
+    let view = members(site, &["list", "--json"]);
     let view: Value = serde_json::from_str(&view).expect("JSON");
     let waiting = view["waiting"].as_array().cloned().unwrap_or_default();
     waiting.iter().any(|one| one["node_id"] == node)

@@ -72,7 +72,7 @@ impl Operator<'_> {
     }
 
     fn members(&self) -> Value {
-        let text = self.runs(&["members", "show", "--json"]);
+        let text = self.runs(&["members", "list", "--json"]);
         serde_json::from_str(&text).expect("JSON")
     }
 
@@ -197,7 +197,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     let elsewhere = site.endpoint(5).replace("127.0.0.1", "localhost");
     operator.runs(&["members", "update", "5", "--client-endpoint", &elsewhere]);
     until("the new endpoint and a leader", || {
-        let shown = operator.runs(&["members", "show"]);
+        let shown = operator.runs(&["members", "list"]);
         (shown.contains(&elsewhere) && shown.contains(" leads\n")).then_some(())
     });
 
@@ -243,7 +243,7 @@ async fn joining_nodes_bootstrap_no_cluster() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = operator.members();
     assert_eq!((&view["in_force"], &view["committed"]), (&Value::Null, &Value::Null));
-    let said = operator.runs(&["members", "show"]);
+    let said = operator.runs(&["members", "list"]);
     assert!(said.contains("node 1 has no members yet"), "{said}");
     assert!(said.contains("waits to be added\n  node 2    waiting"), "{said}");
     drop(nodes);
@@ -369,7 +369,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     let give_up = Instant::now() + TIMEOUT;
     let joined = loop {
         // While the nodes start there may be none to ask.
-        let shown = operator.program(&["members", "show"]);
+        let shown = operator.program(&["members", "list"]);
         if let Some(joined) = shown.status.success().then(|| operator.learner(4)).flatten() {
             break joined;
         }

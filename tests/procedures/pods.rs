@@ -63,7 +63,7 @@ async fn health(pod: usize, service: &str) -> Option<ServingStatus> {
 /// How many members have this role.
 fn members(role: &str) -> usize {
     let endpoints = [0, 1, 2].map(|pod| url(pod, CLIENTS)).join(",");
-    let shown = stdout(&run(&["members", "show", "--endpoint", &endpoints]));
+    let shown = stdout(&run(&["members", "list", "--endpoint", &endpoints]));
     shown.matches(&format!(" {role} ")).count()
 }
 

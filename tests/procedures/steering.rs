@@ -246,13 +246,13 @@ async fn a_replay_sets_every_record_back_and_can_be_undone() {
     let [register, commits @ ..] = commands.map(|command| command.to_string());
     cluster.runs(&format!("propose --forward {register} {join} {}", commits.join(" ")));
     cluster.runs(r#"propose --forward {"LeaveGroup":{"service_id":"mask-0","group_id":"maskers"}}"#);
-    cluster.runs("groups reset maskers --source kafka -p 0 --to 8500");
+    cluster.runs("groups reset maskers --source kafka -p 0 --to-offset 8500");
     cluster.runs(&format!("propose --forward {join}"));
     let group = cluster.json("groups describe maskers");
     assert_eq!(group["offsets"][0]["lag"], 500, "{group}");
     assert_eq!(cluster.column("groups list -A", "lag"), json!([500]));
     assert_eq!(cluster.column("groups list --member mask-0", "id"), json!(["maskers"]));
-    for change in ["reset maskers --to-earliest", "reset maskers --to 1 --dry-run", "delete maskers"] {
+    for change in ["reset maskers --to-earliest", "reset maskers --to-offset 1 --dry-run", "delete maskers"] {
         cluster.refuses(&format!("groups {change}"), "has members");
     }
     cluster.runs(r#"propose --forward {"DeregisterService":{"service_id":"mask-0"}}"#);
@@ -303,12 +303,12 @@ fn replay(cluster: &Cluster) {
 fn shift_and_delete(cluster: &Cluster) {
     for (args, said) in [
         ("groups reset maskers --shift-by -9000", "group maskers, source kafka, partition 0: reset from 8500 to 0"),
-        ("groups reset maskers --source kafka -p 2 --to 4", "group maskers, source kafka, partition 2: reset to 4"),
+        ("groups reset maskers --source kafka -p 2 --to-offset 4", "group maskers, source kafka, partition 2: reset to 4"),
         ("groups delete maskers --source kafka -p 0", "group maskers, source kafka, partition 0: deleted, was 0"),
         ("offsets reset --source kafka -p 0 --shift-by 5", "offset kafka, partition 0: reset from 9000 to 9005"),
-        ("offsets reset --source other --to 7", "offset other, partition 0: unchanged at 7"),
+        ("offsets reset --source other --to-offset 7", "offset other, partition 0: unchanged at 7"),
         (
-            "offsets reset --source kafka --kind watermark --to 3 --event-time 1970-01-01T01:00:01+01:00",
+            "offsets reset --source kafka --kind watermark --to-offset 3 --event-time 1970-01-01T01:00:01+01:00",
             "watermark kafka, partition 0: reset from 9000 (1970-01-01T00:01:00Z) to 3 (1970-01-01T00:00:01Z)",
         ),
         (
@@ -320,7 +320,7 @@ fn shift_and_delete(cluster: &Cluster) {
     }
     cluster.refuses("offsets reset --source kafka --shift-by 2", "exceed the largest offset");
     cluster.refuses("offsets delete --source kafka --source kafak", "no record of source \"kafak\"");
-    cluster.refuses("offsets reset --service mask-0 --to 0", "--from-file");
+    cluster.refuses("offsets reset --service mask-0 --to-offset 0", "--from-file");
     cluster.refuses("offsets reset --from-file maskers.json", "is not as `offsets list -o json`");
     assert_eq!(cluster.column("offsets list --source kafka", "offset"), json!([9005, u64::MAX - 1]));
     cluster.runs("offsets delete --source kafka --service mask-0");

@@ -82,7 +82,7 @@ fn a_cluster_answers_every_command_as_released() {
             nodes.push(start(4));
             let address = format!("127.0.0.1:{}", site.ports[3].0);
             until("a member that knows of it", || {
-                let shown = asked(&["members", "show"], &founders).stdout;
+                let shown = asked(&["members", "list"], &founders).stdout;
                 let shown = String::from_utf8_lossy(&shown).contains(&address);
                 shown.then(String::new)
             })

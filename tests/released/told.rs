@@ -66,6 +66,12 @@ pub(crate) fn run<'a>(dir: &Path, args: impl IntoIterator<Item = &'a str>) -> Ou
     command.output().expect("the program runs")
 }
 
+/// A line of the last release after the steps under "Upgrading" in the changelog. None if its command is gone.
+fn as_typed_now(line: &str) -> Option<String> {
+    let renamed = line.replace("> members show ", "> members list ").replace("> transfer ", "> transfer-leadership ");
+    (line != "> man").then_some(renamed)
+}
+
 /// Makes the calls of a file in `dir`, with arguments as `fill` completes them. Lines that are no calls are for
 /// `other`, which returns what comes of them.
 pub(crate) fn follow(path: &Path, dir: &Path, fill: &dyn Fn(&str) -> String, other: &mut dyn FnMut(&str) -> String) {
@@ -73,6 +79,8 @@ pub(crate) fn follow(path: &Path, dir: &Path, fill: &dyn Fn(&str) -> String, oth
     let (mut out, mut missing) = (Vec::new(), Vec::new());
     for block in text.trim_end().split("\n\n") {
         let (line, before) = block.split_once('\n').unwrap_or((block, ""));
+        let Some(line) = as_typed_now(line) else { continue };
+        let line = line.as_str();
         let (now, stderr) = match line.split_once(' ') {
             Some((how @ (">" | "="), args)) => {
                 let args: Vec<_> = args.split(' ').map(fill).collect();

@@ -184,7 +184,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
         .args(["propose", "--json", "--endpoint", &endpoints.join(",")])
         .arg("--certs")
         .arg(site.path("certs"))
-        .arg("--input")
+        .arg("--file")
         .arg(&input)
         .stdout(output)
         .spawn()

@@ -370,7 +370,7 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
     };
 
     let rest = "watch status top health members transfer-leadership leave snapshot upgrade backup wal recover \
-                completions man help";
+                completions help";
     for (kind, calls) in
         [("typed", "propose query "), ("untyped", "propose "), ("own-encoding", ""), ("router", "propose ")]
     {
@@ -389,6 +389,5 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
     fs::write(shop.path("node.toml"), no_secret).expect("written");
     assert!(shop.refusal("typed config check -c node.toml").contains(" typed certs secret`"));
     assert!(shop.refusal("plain config check -c node.toml").contains("`conveyor-raft certs secret`"));
-    assert!(stdout(&shop.run("typed man")).contains(".TH shop 1"));
     assert!(stdout(&shop.run("typed completions fish")).contains("complete -c shop "));
 }

@@ -279,7 +279,7 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
         String::from_utf8_lossy(&status.stdout).contains("\"leader\"")
     })
     .await;
-    let output = asked(&["members", "show"]);
+    let output = asked(&["members", "list"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let shown = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(shown.contains(&endpoint), "clients are told of it: {shown}");

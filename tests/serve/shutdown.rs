@@ -120,7 +120,7 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     let (code, said) = exit(&site, &endpoint, &["propose", noop]);
     assert_eq!(code, 3, "{said}");
     assert!(said.contains("`status --all` shows"), "{said}");
-    let (code, said) = exit(&site, &endpoint, &["transfer"]);
+    let (code, said) = exit(&site, &endpoint, &["transfer-leadership"]);
     assert_eq!(code, 3, "{said}");
     let (code, said) = exit(&site, &endpoint, &["leave", "--wait"]);
     assert_eq!(code, 3, "{said}");

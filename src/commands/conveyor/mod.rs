@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use super::completions::{self, HelpCommand};
+use super::completions::{self, CompletionsArgs};
 use super::shared::SharedCommand;
 use super::{EXIT_CODES, help};
 use crate::server::failure::Failure;
@@ -54,8 +54,7 @@ enum Command {
     Offsets(fleet::offsets::OffsetsArgs),
     Import(import::ImportArgs),
 
-    #[command(flatten)]
-    Help(HelpCommand),
+    Completions(CompletionsArgs),
 }
 
 /// Runs the command of `conveyor-raft` that the process's arguments name. This is no part of the API.
@@ -75,8 +74,7 @@ async fn run(Cli { command, log }: Cli, matches: &ArgMatches) -> Result<(), Fail
         Command::Groups(args) => fleet::groups::run(args).await,
         Command::Offsets(args) => fleet::offsets::run(args).await,
         Command::Import(args) => import::run(args).await,
-        Command::Help(HelpCommand::Completions(args)) => completions::completions(&args, Cli::command()),
-        Command::Help(HelpCommand::Man(args)) => completions::man(&args, Cli::command()),
+        Command::Completions(args) => completions::run(&args, Cli::command()),
     }
 }
 
@@ -96,7 +94,7 @@ fn all_commands_have_the_same_short_flags() {
         left.extend(command.get_subcommands().filter(|command| command.get_name() != "help"));
         let name = command.get_name();
         let flag = |long| command.get_arguments().find(|arg| arg.get_long() == Some(long));
-        let reports = !command.has_subcommands() && !["serve", "completions", "man"].contains(&name);
+        let reports = !command.has_subcommands() && !["serve", "completions"].contains(&name);
         assert!(!reports || flag("output").is_some(), "{name}: no -o json");
         for long in ["output", "endpoint", "config"] {
             let has_short = flag(long).is_none_or(|arg| arg.get_short() == long.chars().next());

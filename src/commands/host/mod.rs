@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
-use super::completions::{self, HelpCommand};
+use super::completions::{self, CompletionsArgs};
 use super::dev::{self, Calls, DevArgs};
 use super::invocation::Invocation;
 use super::propose::{self, SerdeProposeArgs};
@@ -62,8 +62,7 @@ enum Command {
     Dev(DevArgs),
     #[command(flatten)]
     Shared(Box<SharedCommand>),
-    #[command(flatten)]
-    Help(HelpCommand),
+    Completions(CompletionsArgs),
 }
 
 /// What decides a host's commands and their help.
@@ -130,11 +129,7 @@ impl Program {
         match Command::from_arg_matches(matches)? {
             Command::Dev(args) => dev::run(host, args, filter, &self.invocation, self.calls).await,
             Command::Shared(command) => command.run(host, matches, filter).await,
-            Command::Help(HelpCommand::Completions(args)) => completions::completions(&args, self.below_prefix()),
-            Command::Help(HelpCommand::Man(args)) => {
-                let page = self.command_line().name(leaked(self.invocation.commands().join("-")));
-                completions::man(&args, page.bin_name(self.invocation.for_help()))
-            }
+            Command::Completions(args) => completions::run(&args, self.below_prefix()),
         }
     }
 

@@ -69,8 +69,6 @@ fn renamed(text: &str, invocation: &Invocation) -> String {
     for part in parts {
         if renamed.ends_with('/') {
             renamed += &invocation.name();
-        } else if part.starts_with(".1") {
-            renamed += &invocation.commands().join("-");
         } else {
             renamed += &invocation.for_help();
         }

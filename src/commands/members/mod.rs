@@ -48,9 +48,8 @@ enum MembersCommand {
     /// Waiting nodes are those with an empty directory that are connected to one of the endpoints; every endpoint
     /// is asked.
     #[command(after_help = "Example:\n  \
-            conveyor-raft members show --endpoint https://10.0.0.1:50051 --certs certs")]
-    #[command(visible_alias = "list")]
-    Show(ClientArgs),
+            conveyor-raft members list --endpoint https://10.0.0.1:50051 --certs certs")]
+    List(ClientArgs),
     /// Add a node to the cluster.
     ///
     /// The node must run with an empty directory, join = true and a member in its list; it then waits, and its
@@ -212,14 +211,14 @@ struct ChangeArgs {
     #[command(flatten)]
     client: ClientArgs,
 
-    /// Refuse the change if the configuration is no longer the one of this index, as shown by `members show`
+    /// Refuse the change if the configuration is no longer the one of this index, as shown by `members list`
     #[arg(long, value_name = "INDEX")]
     expected: Option<u64>,
 }
 
 pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
     let (change, requested, node) = match args.command {
-        MembersCommand::Show(client) => return show(&Client::new(client)?).await,
+        MembersCommand::List(client) => return show(&Client::new(client)?).await,
         MembersCommand::Add { node, learner, new, change } => return add(node, learner, new, change).await,
         MembersCommand::Replace { node, with, new, change } => {
             return replace(node, with.unwrap_or(node), new, change).await;
@@ -355,7 +354,7 @@ async fn look_for(
 fn member(view: &MembershipResponse, node: u64) -> Result<Member, Failure> {
     let members = view.in_force.iter().flat_map(|configuration| configuration.members.iter().rev());
     let mut wanted = members.filter(|member| member.node_id == node);
-    let none = || Failure::new(format!("node {node} is not a member; see `members show`"));
+    let none = || Failure::new(format!("node {node} is not a member; see `members list`"));
     wanted.next().cloned().ok_or_else(none)
 }
 
@@ -557,7 +556,7 @@ async fn wait_until_it_votes(client: &Client, new: &Member, give_up: Instant) ->
     let leader = find_status(client, None, |status| status.node_id == status.leader_id).await;
     let cause = leader.and_then(|leader| why_unreached(&leader, node));
     let cause = cause.as_deref().unwrap_or("it becomes a voter once it has stored the leader's log");
-    Err(Failure::new(format!("node {node} does not vote yet: {cause}; see `members show`")))
+    Err(Failure::new(format!("node {node} does not vote yet: {cause}; see `members list`")))
 }
 
 /// Which node is asked whether a member votes.

@@ -191,7 +191,7 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     program(other, &["health"], "").await;
-    program(other, &["members", "show"], &places.address(3).to_string()).await;
+    program(other, &["members", "list"], &places.address(3).to_string()).await;
     program(other, &["status", "--all"], "follower").await;
     program(other, &["top", "--once"], "").await;
 

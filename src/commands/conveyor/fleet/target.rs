@@ -13,7 +13,7 @@ use crate::server::failure::{Context, Failure};
 #[group(required = true, multiple = false)]
 pub(super) struct TargetArgs {
     /// Set to this offset
-    #[arg(long, visible_alias = "to", value_name = "OFFSET")]
+    #[arg(long, value_name = "OFFSET")]
     to_offset: Option<u64>,
 
     /// Set to 0
