@@ -4,14 +4,13 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
-#[cfg(feature = "backup")]
-use flate2::read::MultiGzDecoder;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use serde::de::DeserializeOwned;
 
-/// The longest text that is read as a whole.
-const MAX_VALUE: u64 = 16 << 20;
-
-pub(crate) const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
+/// The longest file of settings.
+const MAX_SETTINGS: usize = 16 << 20;
+/// A longer line is read in pieces, since it may hold an array of any length.
+const PIECE: u64 = 64 << 10;
 
 pub(crate) type Bytes = Box<dyn Read + Send>;
 
@@ -22,20 +21,12 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
         .map_err(|error| io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())))
 }
 
-pub(crate) fn unreadable(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+pub(crate) fn whole_text(saved: Bytes) -> io::Result<String> {
+    Lines::new(saved)?.join(MAX_SETTINGS)
 }
 
-pub(crate) fn whole_text(saved: Bytes) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    if decode(saved)?.take(MAX_VALUE).read_to_end(&mut bytes)? as u64 == MAX_VALUE {
-        return Err(unreadable(format!("it is longer than {MAX_VALUE} bytes")));
-    }
-    let mut lines = bytes.split(|byte| *byte == b'\n');
-    match lines.position(|line| as_text(line).is_none()) {
-        Some(at) => Err(unreadable(format!("line {}: {NOT_UTF8}", at + 1))),
-        None => String::from_utf8(bytes).map_err(io::Error::other),
-    }
+pub(crate) fn unreadable(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
 /// Parses settings. An error is one line, and names a [pasted character](pasted_character) of its line.
@@ -56,138 +47,123 @@ pub(crate) fn pasted_character(line: &str) -> Option<String> {
     Some(format!("(the line has U+{odd:04X}: type its spaces and quotes again)"))
 }
 
-/// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
-pub(crate) fn as_text(line: &[u8]) -> Option<&str> {
-    str::from_utf8(line).ok().filter(|_| !line.contains(&0))
+/// The lines of a file or a pipe.
+pub(crate) struct Lines {
+    text: BufReader<Bytes>,
+    is_utf16: bool,
+    /// The line that was read last, counted from 1.
+    pub(crate) number: u64,
+    /// Whether that line continues in the next piece.
+    pub(crate) is_cut: bool,
 }
 
-/// Recognises compression and encoding by the first bytes, and waits for no more than these.
-pub(crate) fn decode(bytes: Bytes) -> io::Result<Bytes> {
-    let (start, bytes) = peek(bytes)?;
-    // A client alone does not depend on a decompressor.
-    let (start, mut bytes) = match start[..] {
+impl Lines {
+    /// Recognises gzip and UTF-16 by their first bytes.
+    pub(crate) fn new(saved: Bytes) -> io::Result<Self> {
+        let (start, bytes) = peek(saved)?;
+        // A client alone does not depend on a decompressor.
         #[cfg(feature = "backup")]
-        [0x1f, 0x8b, ..] => peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?,
-        _ => (start, bytes),
-    };
-    if let Some(why) = other_format(&start) {
-        return Err(unreadable(why));
+        let (start, bytes) = match start[..] {
+            [0x1f, 0x8b] => peek(Box::new(flate2::read::MultiGzDecoder::new(bytes))).map_err(blame_gzip)?,
+            _ => (start, bytes),
+        };
+
+        let text: Bytes = Box::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(bytes));
+        let is_utf16 = matches!(start[..], [0xff, 0xfe] | [0xfe, 0xff]);
+        Ok(Self { text: BufReader::new(text), is_utf16, number: 0, is_cut: false })
     }
 
-    let (mark, unit): (usize, Option<Unit>) = match start[..] {
-        [0xef, 0xbb, 0xbf, ..] => (3, None),
-        [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => (2, Some(u16::from_be_bytes)),
-        [1..=255, 0, ..] => (0, Some(u16::from_le_bytes)),
-        [0, 1..=255, ..] => (0, Some(u16::from_be_bytes)),
-        _ => (0, None),
-    };
-    bytes.read_exact(&mut [0; 3][..mark])?;
-    if let Some(unit) = unit {
-        bytes = Box::new(Utf16 { bytes: BufReader::new(bytes), unit, decoded: Cursor::default() });
+    /// Returns the next line with its `\n`, or the next piece of a long one. It is empty only at the end.
+    pub(crate) fn next_piece(&mut self) -> io::Result<String> {
+        let begins_line = !self.is_cut;
+        let bytes = self.next_bytes();
+        self.number += u64::from(begins_line && !bytes.as_ref().is_ok_and(Vec::is_empty));
+
+        // Zero bytes are valid UTF-8, but come from UTF-16 without a mark, such as PowerShell's `>>` appends.
+        let text = String::from_utf8(bytes.map_err(blame_gzip)?).ok().filter(|text| !text.contains('\0'));
+        let Some(text) = text else {
+            return Err(unreadable("not UTF-8: save the whole file as UTF-8 text, and unpack any archive but gzip"));
+        };
+        // The decoder puts this character in place of what it cannot read.
+        if self.is_utf16 && text.contains('\u{fffd}') {
+            return Err(unreadable("the UTF-16 is damaged or cut off, or has U+FFFD: save the file as UTF-8"));
+        }
+
+        let content = text.trim_end_matches(['\r', '\n']);
+        if content.contains('\r') {
+            return Err(unreadable("a CR stands without an LF: save the file with LF or CRLF as line ends"));
+        }
+        let end = if content.len() < text.len() { "\n" } else { "" };
+        // Files that were joined have further byte-order marks.
+        Ok([if begins_line { content.trim_start_matches('\u{feff}') } else { content }, end].concat())
     }
 
-    let after_cr = false;
-    Ok(Box::new(LineEnds { bytes, after_cr }))
+    fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let is_full = self.text.by_ref().take(PIECE).read_until(b'\n', &mut bytes)? as u64 == PIECE;
+        // A piece must not end within a character, which has at most three further bytes, or within a CRLF.
+        for _ in 0..3 {
+            if is_full && !bytes.ends_with(b"\n") && (bytes.ends_with(b"\r") || str::from_utf8(&bytes).is_err()) {
+                self.text.by_ref().take(1).read_to_end(&mut bytes)?;
+            }
+        }
+        self.is_cut = is_full && !bytes.ends_with(b"\n");
+        Ok(bytes)
+    }
+
+    /// The whole text, unless it has more than `limit` bytes.
+    pub(crate) fn join(mut self, limit: usize) -> io::Result<String> {
+        let mut text = String::new();
+        while text.len() <= limit {
+            match self.next_piece() {
+                Ok(piece) if piece.is_empty() => return Ok(text),
+                Ok(piece) => text += &piece,
+                Err(error) => return Err(io::Error::new(error.kind(), format!("line {}: {error}", self.number))),
+            }
+        }
+        Err(unreadable(format!("it is longer than {limit} bytes")))
+    }
 }
 
 fn peek(mut bytes: Bytes) -> io::Result<(Vec<u8>, Bytes)> {
     let mut start = Vec::new();
-    bytes.by_ref().take(4).read_to_end(&mut start)?;
+    bytes.by_ref().take(2).read_to_end(&mut start)?;
     Ok((start.clone(), Box::new(Cursor::new(start).chain(bytes))))
 }
 
-fn other_format(start: &[u8]) -> Option<&'static str> {
-    Some(match start {
-        [0x1f, 0x8b, ..] if cfg!(not(feature = "backup")) => "it is compressed with gzip: decompress it first",
-        [0x1f, 0x8b, ..] => "it is compressed with gzip twice: decompress it first",
-        b"\x28\xb5\x2f\xfd" => "it is compressed with zstd: decompress it first",
-        b"\xfd7zX" => "it is compressed with xz: decompress it first",
-        [b'B', b'Z', b'h', b'1'..=b'9'] => "it is compressed with bzip2: decompress it first",
-        b"PK\x03\x04" => "it is a zip archive or an office file: unpack it, or save it as text",
-        b"{\\rt" => "it is rich text (RTF): save it as plain text",
-        [1..=255, _, 0, 0] | [0, 0, _, 1..=255] => "it is UTF-32 or binary: save it as UTF-8",
-        _ => return None,
-    })
-}
-
-/// Names gzip in the decoder's errors, which do not.
-#[cfg(feature = "backup")]
-struct Gzip(MultiGzDecoder<Bytes>);
-
-#[cfg(feature = "backup")]
-impl Read for Gzip {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.0.read(out).map_err(|error| match error.raw_os_error() {
-            Some(_) => error,
-            None => unreadable(format!("its gzip data is damaged or cut off ({error}): copy it again")),
-        })
+/// An error that is not the system's comes from the decompressor, which does not name itself.
+fn blame_gzip(error: io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(_) => error,
+        None => unreadable(format!("the gzip data is damaged or cut off ({error}): copy the file again")),
     }
 }
 
-type Unit = fn([u8; 2]) -> u16;
+/// The forms in which people save a text.
+#[cfg(all(test, feature = "server"))]
+pub(crate) mod test_forms {
+    use std::io::Write;
 
-struct Utf16 {
-    bytes: BufReader<Bytes>,
-    unit: Unit,
-    decoded: Cursor<String>,
-}
-
-impl Utf16 {
-    fn next_char(&mut self) -> Option<char> {
-        let units = std::iter::from_fn(|| {
-            let mut pair = [0; 2];
-            self.bytes.read_exact(&mut pair).ok()?;
-            Some((self.unit)(pair))
-        });
-        char::decode_utf16(units).next()?.ok()
+    pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(bytes).expect("memory");
+        encoder.finish().expect("memory")
     }
-}
 
-impl Read for Utf16 {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.decoded.fill_buf()?.is_empty() {
-            let damaged = || unreadable("its UTF-16 is damaged or cut off: save it again as UTF-8");
-            // Only what has arrived, since a pipe may pause.
-            let mut arrived = self.bytes.fill_buf()?.len();
-            let mut text = String::with_capacity(arrived);
-            while arrived > 0 {
-                let char = self.next_char().ok_or_else(damaged)?;
-                arrived = arrived.saturating_sub(2 * char.len_utf16());
-                text.push(char);
-            }
-            self.decoded = Cursor::new(text);
-        }
-        self.decoded.read(out)
+    pub(crate) fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
     }
-}
 
-/// Replaces `\r\n` and `\r` by `\n`.
-struct LineEnds {
-    bytes: Bytes,
-    after_cr: bool,
-}
-
-impl Read for LineEnds {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.bytes.read(out)?;
-            if read == 0 || !(self.after_cr || out[..read].contains(&b'\r')) {
-                return Ok(read);
-            }
-
-            let mut kept = 0;
-            for at in 0..read {
-                let byte = out[at];
-                if !(self.after_cr && byte == b'\n') {
-                    out[kept] = if byte == b'\r' { b'\n' } else { byte };
-                    kept += 1;
-                }
-                self.after_cr = byte == b'\r';
-            }
-            if kept > 0 {
-                return Ok(kept);
+    /// The text with every line end, encoding and compression.
+    pub(crate) fn saved(text: &str) -> Vec<Vec<u8>> {
+        let mut all = Vec::new();
+        for text in [text.to_owned(), text.replace('\n', "\r\n")] {
+            let marked = format!("\u{feff}{text}");
+            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|unit| utf16(&marked, unit));
+            for bytes in [text.into_bytes(), marked.into_bytes(), little, big] {
+                all.extend([gzip(&bytes), bytes]);
             }
         }
+        all
     }
 }

@@ -190,3 +190,16 @@ impl ClientSettings {
         }
     }
 }
+
+#[cfg(all(test, feature = "server"))]
+#[test]
+fn the_settings_are_read_however_they_are_saved() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("client.toml");
+    for bytes in crate::text::test_forms::saved("# One node\n\nendpoints = [\n'http://a:1',\n]\nca = 'clé.pem'") {
+        std::fs::write(&path, bytes).expect("written");
+        let settings = ClientSettings::read(&path).expect("readable");
+        assert_eq!(settings.endpoints, ["http://a:1"]);
+        assert_eq!(settings.ca, Some(dir.path().join("clé.pem")));
+    }
+}

@@ -190,8 +190,6 @@ impl Command for SerdeCommand {
 struct Batch<C> {
     commands: Vec<C>,
     places: Vec<Place>,
-    /// Bytes of the file that were read up to the last command.
-    position: u64,
 }
 
 type Input<C> = mpsc::Receiver<Item<C>>;
@@ -216,10 +214,9 @@ pub(super) async fn run_for_serde_state(args: SerdeProposeArgs, parse: Parse<Ser
 /// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
 async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: Option<&str>) -> Result<(), Failure> {
     let source = match args.file {
-        Some(path) => Source::open_as(&path, C::SHAPE)?,
+        Some(path) => Source::open(&path, C::SHAPE)?,
         None => Source::of_arguments(args.commands, C::SHAPE),
     };
-    let bar = output::progress_bar(source.size, "{bar:30} {percent}%  {elapsed}, {eta} left");
     let client = Client::forwarding(args.client, args.forward)?;
     let mut run = Run {
         client: &client,
@@ -232,7 +229,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: O
         applied: 0,
         denied: 0,
         unknown: 0,
-        bar,
+        bar: source.bar.clone(),
     };
 
     let input = source.spawn(parse, |command| command.encoded_len() > BATCH_BYTES)?;
@@ -304,7 +301,7 @@ impl<C: Command> Run<'_, C> {
 
     /// The available commands, at most a batch; none at the end. Waits for the first one only.
     async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
-        let mut batch = Batch { commands: Vec::new(), places: Vec::new(), position: 0 };
+        let mut batch = Batch { commands: Vec::new(), places: Vec::new() };
         let mut bytes = 0;
         while batch.commands.len() < BATCH {
             let item = match self.next.take() {
@@ -336,7 +333,6 @@ impl<C: Command> Run<'_, C> {
                 Ok(command) => {
                     batch.commands.push(command);
                     batch.places.push(item.place);
-                    batch.position = item.position;
                 }
                 Err(why) => self.print(item.place, &CommandOutcome::Invalid { why })?,
             }
@@ -356,7 +352,6 @@ impl<C: Command> Run<'_, C> {
                 Err(failure) => failures.push(failure),
             }
         }
-        self.bar.set_position(batch.position);
         gravest(failures)
     }
 

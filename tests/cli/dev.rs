@@ -16,7 +16,7 @@ const INPUT: &str = r#"# a short day
 {"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"10.0.0.1:50053"}}
 {"RegisterService":{"service_id":"m","service_type":"sink","endpoint":"x:1","lables":{}}}
 {"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"10.0.0.1:50053"}}
-not a command
+"not a command"
 {"RenewLease":{"service_id":"nobody"}}
 {"CommitSourceOffset":{"source_id":"orders","partition":3,"offset":9}}
 "#;

@@ -303,7 +303,10 @@ fn replay(cluster: &Cluster) {
 fn shift_and_delete(cluster: &Cluster) {
     for (args, said) in [
         ("groups reset maskers --shift-by -9000", "group maskers, source kafka, partition 0: reset from 8500 to 0"),
-        ("groups reset maskers --source kafka -p 2 --to-offset 4", "group maskers, source kafka, partition 2: reset to 4"),
+        (
+            "groups reset maskers --source kafka -p 2 --to-offset 4",
+            "group maskers, source kafka, partition 2: reset to 4",
+        ),
         ("groups delete maskers --source kafka -p 0", "group maskers, source kafka, partition 0: deleted, was 0"),
         ("offsets reset --source kafka -p 0 --shift-by 5", "offset kafka, partition 0: reset from 9000 to 9005"),
         ("offsets reset --source other --to-offset 7", "offset other, partition 0: unchanged at 7"),

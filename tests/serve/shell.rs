@@ -347,7 +347,7 @@ fn tuples_are_commands_however_the_file_is_laid_out() {
     };
     let layouts: [fn(Value, Value) -> String; 6] = [
         |first, second| format!("{first}\n{second}"),
-        |first, second| format!("\u{feff}# two\r\n {first},\r\n\r\n{second}\r\n"),
+        |first, second| format!("\u{feff}# two\r\n {first}\r\n\r\n{second}\r\n"),
         |first, second| format!("{first:#}\n{second:#}\n"),
         |first, second| format!("{first:#}\n{second:#}\n").replace("  ", ""),
         |first, second| json!([first, second]).to_string(),

@@ -424,10 +424,8 @@ fn the_longest_backup_interval_is_in_the_range_of_the_clock() {
 }
 
 #[test]
-fn settings_are_read_as_windows_saves_them() {
-    let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
-    let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
-    for bytes in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+fn settings_are_read_however_they_are_saved() {
+    for bytes in crate::text::test_forms::saved(&format!("# Données\n\n{FILE}")) {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         file.write_all(&bytes).expect("write");
         let (config, _) = load(Some(file.path()), [], vec![], &[]).expect("config");

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use super::TIMEOUT;
 use super::cluster::DevCluster;
 use crate::commands::input::{Item, Place, Problems};
-use crate::commands::output::{self, note};
+use crate::commands::output::note;
 use crate::error::{Certainty, ProposeError};
 use crate::node::{Outcomes, Pipeline, PipelineTicket, ProposeOptions, RaftNode};
 use crate::router::{Outcome, RouterCommand, RouterResponse};
@@ -19,7 +19,6 @@ use crate::server::failure::Failure;
 /// Commands in flight. More would only add latency.
 const WINDOW: usize = 1024;
 const RETRY_MS: u64 = 10;
-const REDRAW: Duration = Duration::from_millis(100);
 /// Latencies are recorded in microseconds with three digits, up to a minute.
 const MAX_LATENCY_US: u64 = 60_000_000;
 
@@ -46,7 +45,6 @@ impl Tally {
 /// A command from the input.
 struct Command {
     place: Place,
-    position: u64,
     command: RouterCommand,
 }
 
@@ -87,15 +85,13 @@ pub(super) struct Feeder<'a> {
     ended: bool,
     tally: Tally,
     bar: ProgressBar,
-    drawn: Instant,
     /// When a command last entered the log, or the first one was read.
     progress: Instant,
 }
 
 impl<'a> Feeder<'a> {
-    /// Creates a feed. `size` is the length of the input in bytes, if known. With `list_all` it keeps every invalid
-    /// and rejected line.
-    pub(super) fn new(cluster: &'a DevCluster, size: Option<u64>, list_all: bool) -> Self {
+    /// With `list_all` it keeps every invalid and rejected line.
+    pub(super) fn new(cluster: &'a DevCluster, bar: ProgressBar, list_all: bool) -> Self {
         let mut tally = Tally::default();
         tally.invalid.keep_all = list_all;
         tally.rejected.keep_all = list_all;
@@ -109,8 +105,7 @@ impl<'a> Feeder<'a> {
             refused: 0,
             ended: false,
             tally,
-            bar: output::progress_bar(size, "{bar:40} {percent:>3} %  {msg}  {eta} left"),
-            drawn: Instant::now(),
+            bar,
             progress: Instant::now(),
         }
     }
@@ -186,11 +181,7 @@ impl<'a> Feeder<'a> {
                 valid.map(|()| line).map_err(|error| error.to_string())
             });
             match checked {
-                Ok(line) => self.waiting.push_back(Command {
-                    place: item.place,
-                    position: item.position,
-                    command: line.command,
-                }),
+                Ok(line) => self.waiting.push_back(Command { place: item.place, command: line.command }),
                 Err(why) => self.bad_line(item.place, &why),
             }
         }
@@ -271,21 +262,11 @@ impl<'a> Feeder<'a> {
         }
 
         self.progress = Instant::now();
-        self.draw(command.position);
     }
 
     fn bad_line(&mut self, place: Place, why: &str) {
         if let Some(problem) = self.tally.invalid.add(place, why) {
             self.bar.suspend(|| note!("{problem}"));
         }
-    }
-
-    fn draw(&mut self, position: u64) {
-        if self.drawn.elapsed() < REDRAW {
-            return;
-        }
-        self.drawn = Instant::now();
-        self.bar.set_position(position);
-        self.bar.set_message(format!("{} commands", output::count(self.tally.commands())));
     }
 }

@@ -15,7 +15,7 @@ use folder::Folder;
 use report::Report;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::commands::input::{Source, router_command};
+use crate::commands::input::{Shape, Source, router_command};
 use crate::commands::output::{self, FormatArgs, note, say};
 use crate::config::Budgets;
 use crate::server::failure::{Context, Failure};
@@ -30,9 +30,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// have applied the last one, throughput, latency and each node's state digest are printed; different digests are a
 /// failure.
 ///
-/// Blank lines and lines that start with # are skipped. After an invalid line the others are still proposed, and the
-/// exit code is 1. A command that the state machine rejects is not an error. Of both kinds the first ten are listed,
-/// all with -o json. A command with an unknown outcome, because the leader was lost, is counted and not sent again.
+/// Blank lines and lines that start with # are skipped. A file with broken JSON is refused whole. After a value that is
+/// no command the others are still proposed, and the exit code is 1. A command that the state machine rejects is not an
+/// error. Of both kinds the first ten are listed, all with -o json. A command with an unknown outcome, because the
+/// leader was lost, is counted and not sent again.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         echo '{\"CreatePipeline\":{\"pipeline_id\":\"a\"}}' | conveyor-raft dev --input -\n  \
@@ -62,7 +63,7 @@ pub(crate) struct DevArgs {
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     // An unreadable file should fail before nodes are started.
-    let source = args.input.as_deref().map(Source::open).transpose()?;
+    let source = args.input.as_deref().map(|path| Source::open(path, Shape::Object)).transpose()?;
     // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
 
@@ -88,8 +89,8 @@ async fn work(args: &DevArgs, cluster: &DevCluster, source: Option<Source>) -> R
     cluster.wait_until_ready(TIMEOUT).await?;
     let tally = match source {
         Some(source) => {
-            let size = source.size;
-            Feeder::new(cluster, size, args.format.json()).run(source.spawn(router_command, |_| false)?).await?
+            let bar = source.bar.clone();
+            Feeder::new(cluster, bar, args.format.json()).run(source.spawn(router_command, |_| false)?).await?
         }
         None => Tally::default(),
     };

@@ -1,3 +1,4 @@
+use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -11,7 +12,6 @@ const COMMANDS: u64 = 3000;
 fn item(number: u64) -> Item {
     Item {
         place: Place::at_line(number),
-        position: number,
         value: Ok(Line {
             at_ms: None,
             command: RouterCommand::CommitSourceOffset {
@@ -43,7 +43,7 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
             }
         }
     });
-    let tally = Feeder::new(&cluster, None, false).run(receive).await.expect("fed");
+    let tally = Feeder::new(&cluster, ProgressBar::hidden(), false).run(receive).await.expect("fed");
     input.await.expect("input");
 
     let counts = (tally.unchanged, tally.rejected.count, tally.applied + tally.unknown);
@@ -70,7 +70,7 @@ async fn commands_that_the_leader_refuses_are_not_overtaken() {
         send.send(item(number)).await.expect("taken");
     }
     drop(send);
-    let tally = Feeder::new(&cluster, None, false).run(receive).await.expect("fed");
+    let tally = Feeder::new(&cluster, ProgressBar::hidden(), false).run(receive).await.expect("fed");
     let counts = (tally.unchanged, tally.rejected.count, tally.applied);
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);
     cluster.shutdown().await;

@@ -54,7 +54,7 @@ pub(super) fn set(record: Change, from: Option<String>, to: String) -> Change {
 /// Reads the JSON or YAML that `command` has printed, in any form in which it may have been saved.
 pub(super) fn saved<T: DeserializeOwned>(path: &Path, command: &str) -> Result<Vec<T>, Failure> {
     let source = Source::saved(path).context(format!("cannot read {}", path.display()))?;
-    let items = source.items.map(|item| {
+    let items = source.items().into_iter().map(|item| {
         let value = item.value.map_err(Failure::new);
         let read = value.and_then(|value| Ok(serde_json::from_value(value)?));
         let file = path.display();

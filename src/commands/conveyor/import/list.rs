@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::commands::conveyor::manifest::pipeline_of;
-use crate::commands::input::Source;
+use crate::commands::input::{Shape, Source};
 use crate::proto::conveyor_etl::router::PipelineConfig;
 use crate::server::failure::{Context, Failure};
 
@@ -27,7 +27,7 @@ impl List {
     pub(super) fn read(paths: &[PathBuf]) -> Result<Self, Failure> {
         let mut list = Self::default();
         for path in paths {
-            for item in Source::open(path)?.items {
+            for item in Source::open(path, Shape::Object)?.items() {
                 let added = item.value.map_err(Failure::new).and_then(|json| list.add(&json));
                 added.context(format!("{}, {}", path.display(), item.place))?;
             }

@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 use super::names;
 use super::resource::{DEFAULT_NAMESPACE, Resource, top_level};
 use super::yaml::{self, Node};
-use crate::commands::input::read_text;
 use crate::proto::conveyor_etl::router::PipelineConfig;
 use crate::server::failure::{Context, Failure};
-use crate::text::whole_text;
+use crate::text::{read_text, whole_text};
 
 /// Conveyor's other kinds. They describe workloads, of which the router keeps nothing.
 const OTHER_KINDS: [&str; 5] = ["Source", "Transform", "Sink", "ConveyorCluster", "RouterCluster"];

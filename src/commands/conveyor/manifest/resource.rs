@@ -3,11 +3,11 @@
 use serde::Deserialize;
 
 use super::yaml::{Fields, Node};
-use crate::commands::input::pasted_character;
 use crate::proto::conveyor_etl::router::{
     Edge, LoadBalanceStrategy, PipelineConfig, ServiceSelector, Stage, StageType,
 };
 use crate::server::failure::Failure;
+use crate::text::pasted_character;
 
 /// The namespace of a resource that names none.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";

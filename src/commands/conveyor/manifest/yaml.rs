@@ -9,8 +9,8 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor};
 
-use crate::commands::input::pasted_character;
 use crate::server::failure::Failure;
+use crate::text::pasted_character;
 
 pub(super) enum Node {
     Null,
