@@ -101,15 +101,8 @@ macro_rules! id128 {
             type Err = ParseIdError;
 
             fn from_str(text: &str) -> Result<Self, ParseIdError> {
-                let digits = text.as_bytes();
-                if digits.len() != 32 {
-                    return Err(ParseIdError);
-                }
-                let mut bytes = [0; 16];
-                for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-                    *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
-                }
-                Ok(Self(bytes))
+                let bytes = data_encoding::HEXLOWER.decode(text.as_bytes()).map_err(|_| ParseIdError)?;
+                bytes.try_into().map(Self).map_err(|_| ParseIdError)
             }
         }
     };
@@ -124,14 +117,6 @@ id128! {
 id128! {
     /// Identifies a cluster. `certs init` draws it at random; every certificate contains it.
     ClusterId
-}
-
-fn hex_digit(digit: u8) -> Result<u8, ParseIdError> {
-    match digit {
-        b'0'..=b'9' => Ok(digit - b'0'),
-        b'a'..=b'f' => Ok(digit - b'a' + 10),
-        _ => Err(ParseIdError),
-    }
 }
 
 /// An id that is not 32 lower-case hexadecimal digits.

@@ -329,7 +329,7 @@ fn table(rows: &[Row], wide: bool) -> String {
         [node, role, term, applied, behind, rate, heard, at]
     });
     let table = output::table(titles, &cells.collect::<Vec<_>>());
-    table.lines().map(|line| output::shortened(line, COLUMNS) + "\n").collect()
+    table.lines().map(|line| console::truncate_str(line, COLUMNS, "...").into_owned() + "\n").collect()
 }
 
 /// A line for each release that a node runs. A column would leave no space for the endpoints.

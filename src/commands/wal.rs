@@ -196,7 +196,7 @@ fn command_text(entry: &EntryItem<'_>, knows_router: bool) -> Option<String> {
         Some(command) => serde_json::to_string(&command).ok()?,
         None => serde_command(entry)?.to_string(),
     };
-    let text = output::shortened(&text, COMMAND_CHARS);
+    let text = console::truncate_str(&text, COMMAND_CHARS, "...");
     Some(output::printable_json(&text))
 }
 
@@ -320,7 +320,7 @@ fn stop_text(stop: &StopItem) -> String {
 fn preview(payload: &[u8], form: PayloadForm, limit: usize) -> String {
     let shown = payload.get(..limit).unwrap_or(payload);
     let text = match form {
-        PayloadForm::Hex => shown.iter().map(|byte| format!("{byte:02x}")).collect(),
+        PayloadForm::Hex => data_encoding::HEXLOWER.encode(shown),
         PayloadForm::Text => shown.utf8_chunks().fold(String::new(), |mut text, chunk| {
             // Escaped, since the terminal would interpret control characters.
             text.extend(chunk.valid().chars().map(shown_char));

@@ -1,11 +1,11 @@
 //! [`TestServer`]: a host's whole server, for its tests.
 
 use std::fmt;
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;
 
+use tempfile::TempDir;
 use toml::{Table, Value};
 
 use super::builder::ServerBuilder;
@@ -57,7 +57,7 @@ pub struct TestServer<S> {
     server: Server<S>,
     endpoint: String,
     ca: ClusterCa,
-    _dir: TemporaryDir,
+    _dir: TempDir,
 }
 
 impl<S: StateMachine> TestServer<S> {
@@ -84,10 +84,11 @@ impl<S: StateMachine> TestServer<S> {
 
     async fn try_start(mut builder: ServerBuilder<S>, settings: &str) -> Result<Self, Failure> {
         let settings = with_defaults(parse_toml(settings).context("the settings")?);
-        let dir = TemporaryDir::new()?;
+        let dir = tempfile::Builder::new().prefix("test-server-").permissions(Permissions::from_mode(0o700)).tempdir();
+        let dir = dir.context("cannot make a temporary directory")?;
         let secret = Secret::generate()?;
-        secret.save(dir.0.join("secret"))?;
-        let file = dir.0.join("node.toml");
+        secret.save(dir.path().join("secret"))?;
+        let file = dir.path().join("node.toml");
         fs::write(&file, settings.to_string()).context(file.display())?;
         let cluster = settings["peers"].get("cluster").and_then(Value::as_str).unwrap_or(CLUSTER);
         let ca = ClusterCa::from_secret(&secret, cluster)?;
@@ -186,24 +187,5 @@ impl<S> Drop for TestServer<S> {
 impl<S> fmt::Debug for TestServer<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TestServer").field("endpoint", &self.endpoint).finish_non_exhaustive()
-    }
-}
-
-/// A directory that only this user can enter, and that is removed when this is dropped.
-struct TemporaryDir(PathBuf);
-
-impl TemporaryDir {
-    fn new() -> Result<Self, Failure> {
-        let number = getrandom::u64().map_err(|error| Failure::new(format!("no random numbers: {error}")))?;
-        let path = std::env::temp_dir().join(format!("test-server-{number:016x}"));
-        DirBuilder::new().mode(0o700).create(&path).context(format!("cannot create {}", path.display()))?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for TemporaryDir {
-    fn drop(&mut self) {
-        // A directory that is left over must not fail the test.
-        let _ = fs::remove_dir_all(&self.0);
     }
 }

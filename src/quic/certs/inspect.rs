@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::certificate::X509Certificate;
@@ -145,8 +146,8 @@ fn inspect(der: &CertificateDer<'_>, name: &str, stem: &'static str) -> Option<C
         is_ca: parsed.is_ca(),
         who: identity.as_ref().map_or(subject, Identity::to_string),
         issuer: common_name(parsed.issuer()),
-        serial: hex(plain(parsed.raw_serial())),
-        fingerprint: hex(digest.as_ref()),
+        serial: HEXLOWER.encode(plain(parsed.raw_serial())),
+        fingerprint: HEXLOWER.encode(digest.as_ref()),
         not_before: parsed.validity().not_before.timestamp(),
         not_after: parsed.validity().not_after.timestamp(),
         revoked: false,
@@ -206,7 +207,7 @@ pub(super) fn revoked(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError>
         let der = der.map_err(|_| CertsError::Content(path.clone()))?;
         let (_, list) = x509_parser::parse_x509_crl(&der).map_err(|_| CertsError::Content(path.clone()))?;
         let revoked = list.iter_revoked_certificates();
-        serials.extend(revoked.map(|one| hex(plain(one.raw_serial()))));
+        serials.extend(revoked.map(|one| HEXLOWER.encode(plain(one.raw_serial()))));
     }
     Ok(serials)
 }
@@ -215,13 +216,4 @@ pub(super) fn revoked(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError>
 pub(super) fn plain(serial: &[u8]) -> &[u8] {
     let zeros = serial.iter().take_while(|byte| **byte == 0).count();
     serial.get(zeros..).unwrap_or_default()
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

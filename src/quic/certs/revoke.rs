@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use rcgen::{
     CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
 };
@@ -184,13 +185,7 @@ fn extended(before: &str, new: &[String]) -> Option<CertificateRevocationListPar
     }
 
     for serial in new {
-        entry(&bytes(serial)?, since_epoch());
+        entry(&HEXLOWER_PERMISSIVE.decode(serial.as_bytes()).ok()?, since_epoch());
     }
     Some(list(number, revoked_certs))
-}
-
-fn bytes(hex: &str) -> Option<Vec<u8>> {
-    let digits = hex.as_bytes().chunks_exact(2);
-    let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).ok()?, 16).ok();
-    digits.map(byte).collect()
 }

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use super::directory::{
     ISSUING, NEXT, Plan, RETIRING, certificates, crls, load, make_dir, next_stem, pair, replace, stage, sync_dir,
 };
-use super::inspect::{CertificateInfo, STEMS, hex, read_text, show};
+use super::inspect::{CertificateInfo, STEMS, read_text, show};
 use super::{Authority, CertsError, ClusterCa, PemPair, first_crl, random_serial};
 use crate::quic::identity::Role;
+use data_encoding::HEXLOWER;
 
 /// The state of a rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +137,7 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
 /// Creates the new pair atomically.
 fn make_next(dir: &Path, label: &str) -> Result<(), CertsError> {
     // Revocation lists are looked up by the CA's name, so the new name must differ.
-    let mark: String = hex(random_serial()?.as_ref()).chars().take(8).collect();
+    let mark: String = HEXLOWER.encode(random_serial()?.as_ref()).chars().take(8).collect();
     let aside = dir.join(format!(".{NEXT}-{mark}"));
     let mut plan = Plan::new();
     for (stem, kind) in [("peer-ca", "peer"), ("client-ca", "client")] {
@@ -233,7 +234,7 @@ fn keep_old(dir: &Path, key: &Path, name: &str) -> Result<(), CertsError> {
 
 fn short_name(key: &Path) -> Result<String, CertsError> {
     let digest = ring::digest::digest(&ring::digest::SHA256, read_text(key.to_owned())?.as_bytes());
-    Ok(hex(digest.as_ref()).chars().take(8).collect())
+    Ok(HEXLOWER.encode(digest.as_ref()).chars().take(8).collect())
 }
 
 fn mark(dir: &Path, name: &str) -> Result<(), CertsError> {
