@@ -1,4 +1,4 @@
-//! `conveyor-raft certs`.
+//! `certs`.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -38,7 +38,7 @@ enum CertsCommand {
     ///
     /// Give it to every node, as [peers] secret_file or CONVEYOR_RAFT_SECRET. Its holder can act as any node, so
     /// clients get certificates instead (`certs client --cluster`).
-    #[command(after_help = "Example:\n  conveyor-raft certs secret --out cluster.secret")]
+    #[command(after_help = "Example:\n  {program} certs secret --out cluster.secret")]
     Secret {
         /// Write a new file with mode 0600 instead of printing the secret
         #[arg(long, value_name = "FILE")]
@@ -51,7 +51,7 @@ enum CertsCommand {
     /// further certificates (`certs add`). Key files are readable by their owner only. Existing files are never
     /// overwritten.
     #[command(after_help = "Example:\n  \
-            conveyor-raft certs init --dir certs --cluster shop --node 1 --node 2 --node 3 \
+            {program} certs init --dir certs --cluster shop --node 1 --node 2 --node 3 \
             --host 10.0.0.1 --host shop.example.org")]
     Init {
         /// Cluster name, for people: 1 to 63 lower-case letters, digits and hyphens
@@ -66,7 +66,7 @@ enum CertsCommand {
     /// For nodes that are about to be added (see `members add`). Needs the directory that `certs init` wrote,
     /// including both CA keys, or a secret. Existing files are never overwritten.
     #[command(after_help = "Example:\n  \
-            conveyor-raft certs add --dir certs --node 4 --node 5 --host 10.0.0.4 --host 10.0.0.5")]
+            {program} certs add --dir certs --node 4 --node 5 --host 10.0.0.4 --host 10.0.0.5")]
     Add {
         #[command(flatten)]
         new: NewNodes,
@@ -80,8 +80,8 @@ enum CertsCommand {
     /// A reader may read and ask for the status, a writer may also propose commands, an operator may do everything.
     /// Existing files are never overwritten.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft certs client operator --role operator --cluster shop --secret-file cluster.secret\n  \
-            conveyor-raft certs client shop-frontend --role writer --days 90 --dir certs")]
+            {program} certs client operator --role operator --cluster shop --secret-file cluster.secret\n  \
+            {program} certs client shop-frontend --role writer --days 90 --dir certs")]
     Client {
         /// Client name: 1 to 63 lower-case letters, digits and hyphens
         name: String,
@@ -101,7 +101,7 @@ enum CertsCommand {
     /// New certificates with new keys and the same names replace the old ones; old keys are moved to the
     /// directory old. A running node loads its new files by itself. The old certificates stay valid until they
     /// expire: if a key was lost, also revoke its certificate by serial number.
-    #[command(after_help = "Example:\n  conveyor-raft certs renew --node 1 --client operator --dir certs")]
+    #[command(after_help = "Example:\n  {program} certs renew --node 1 --client operator --dir certs")]
     Renew {
         /// Node id; renews both certificates of the node; repeatable
         #[arg(long = "node", value_name = "ID", required_unless_present = "clients")]
@@ -118,7 +118,7 @@ enum CertsCommand {
     ///
     /// Needs no CA key. The state names the first problem found: revoked, issued by a CA that is not in the
     /// bundle, expired, not yet valid, or a key that others can read.
-    #[command(after_help = "Example:\n  conveyor-raft certs show --dir certs")]
+    #[command(after_help = "Example:\n  {program} certs show --dir certs")]
     Show,
     /// Revoke the certificates of a node or client before they expire.
     ///
@@ -128,9 +128,9 @@ enum CertsCommand {
     #[command(
         group = ArgGroup::new("whom").required(true),
         after_help = "Examples:\n  \
-            conveyor-raft certs revoke --node 3 --dir certs\n  \
-            conveyor-raft certs revoke --client shop-frontend\n  \
-            conveyor-raft certs revoke --serial 4f0c6a8d5e0f4a1b9c7d2e3f40516273"
+            {program} certs revoke --node 3 --dir certs\n  \
+            {program} certs revoke --client shop-frontend\n  \
+            {program} certs revoke --serial 4f0c6a8d5e0f4a1b9c7d2e3f40516273"
     )]
     Revoke {
         /// Node id; revokes both certificates of the node
@@ -152,8 +152,8 @@ enum CertsCommand {
     /// new CAs). Copy the files of each step to every node before the next one. A step out of order is refused;
     /// an interrupted one is completed by running it again. Old keys are moved to the directory old.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft certs rotate --dir certs\n  \
-            conveyor-raft certs rotate trust --dir certs")]
+            {program} certs rotate --dir certs\n  \
+            {program} certs rotate trust --dir certs")]
     Rotate {
         /// Step to run
         step: Option<RotateStep>,

@@ -29,8 +29,8 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Endpoints and credentials.
 #[derive(Debug, Args)]
 pub(crate) struct ClientArgs {
-    /// Client address of a node: https://HOST:PORT, http://HOST:PORT for a listener without TLS (such as those of
-    /// `dev`), or unix:PATH. Several, separated by commas, are tried in order
+    /// Client address of a node: https://HOST:PORT, http://HOST:PORT for a listener without TLS, or unix:PATH.
+    /// Several, separated by commas, are tried in order
     #[arg(
         short,
         long = "endpoint",

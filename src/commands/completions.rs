@@ -10,7 +10,7 @@ use crate::server::failure::Failure;
 
 /// Print shell completions.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  source <(conveyor-raft completions bash)")]
+#[command(after_help = "Example:\n  source <({program} completions bash)")]
 pub(crate) struct CompletionsArgs {
     /// Shell
     shell: Shell,

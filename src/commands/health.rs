@@ -1,4 +1,4 @@
-//! `conveyor-raft health`.
+//! `health`.
 
 use clap::Args;
 use serde_json::json;
@@ -21,7 +21,7 @@ const READY: &str = "conveyor.raft.v1.Router";
 /// exit code is 3 if the check fails, and the error gives the reason. A reader certificate is sufficient.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft health --live --endpoint https://localhost:50051 --certs certs")]
+        {program} health --live --endpoint https://localhost:50051 --certs certs")]
 pub(crate) struct HealthArgs {
     #[command(flatten)]
     client: ClientArgs,

@@ -1,4 +1,4 @@
-//! `conveyor-raft leave` and `transfer-leadership`.
+//! `leave` and `transfer-leadership`.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// and none is lost. Needs an operator certificate. A leader that is stopped with SIGTERM does this by itself.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft transfer-leadership 2 --endpoint https://10.0.0.1:50051 --certs certs")]
+        {program} transfer-leadership 2 --endpoint https://10.0.0.1:50051 --certs certs")]
 pub(crate) struct TransferArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -40,7 +40,7 @@ pub(crate) struct TransferArgs {
 /// node knows the new leader. The node continues as a follower. Needs an operator certificate.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft leave --wait --endpoint https://10.0.0.1:50051 --certs certs")]
+        {program} leave --wait --endpoint https://10.0.0.1:50051 --certs certs")]
 pub(crate) struct LeaveArgs {
     #[command(flatten)]
     client: ClientArgs,

@@ -25,6 +25,7 @@ mod pace;
 mod ports;
 mod propose;
 mod query;
+mod router_help;
 mod serde_command;
 mod shared;
 mod snapshot;
@@ -37,6 +38,3 @@ mod watch;
 
 #[cfg(feature = "cli")]
 pub use conveyor::run_program;
-
-const EXIT_CODES: &str = "Exit codes: 0 done; 1 failed; 2 invalid command line; 3 unavailable, retry later (nothing \
-                          was done); 4 not allowed; 5 outcome unknown";

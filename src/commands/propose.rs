@@ -1,4 +1,4 @@
-//! `conveyor-raft propose`.
+//! `propose`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -29,78 +29,18 @@ const NO_SERDE_STATE: &str = "the cluster takes no commands of a serde state";
 
 /// Propose commands to a cluster.
 ///
-/// Commands are JSON objects, given as arguments or in a file. They are proposed in order and in a session: a command
-/// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The outcome of each
-/// command is printed, and at the end the first ten that the state machine rejected; these have no effect.
-///
-/// The commands are those of Conveyor's router, unless you give --serde.
-///
-/// The exit code is 1 if a line is not a command or was rejected, 3 if no leader accepted a command within the timeout,
-/// 4 if a command is not allowed, and 5 if an outcome is still unknown after the timeout. It is also 5 in place of 3
-/// if earlier commands were applied, since a second run would apply them again.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  \
-        conveyor-raft propose --endpoint http://127.0.0.1:50051 \
-        '{\"RegisterSidecar\":{\"sidecar_id\":\"shop/a\",\"endpoint\":\"10.0.0.1:50053\"}}'\n  \
-        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson\n  \
-        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson --pace=60\n  \
-        conveyor-raft propose --endpoint unix:1.sock --serde '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'")]
-pub(crate) struct ProposeArgs {
-    #[command(flatten)]
-    client: ClientArgs,
-
-    /// Commands, each a JSON object
-    #[arg(
-        value_name = "COMMAND",
-        conflicts_with = "file",
-        required_unless_present = "file",
-        allow_negative_numbers = true
-    )]
-    commands: Vec<String>,
-
-    /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
-    /// standard input
-    #[arg(long, value_name = "FILE|-")]
-    file: Option<PathBuf>,
-
-    /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type, and
-    /// responses are printed as JSON. docs/shell.md has the forms for bytes, large integers and other keys than strings
-    #[arg(long, conflicts_with = "pace")]
-    serde: bool,
-
-    /// Send each command at its recorded time: as long after the first one as the `at_ms` fields say. Optional
-    /// speed-up factor: --pace=60 replays an hour in a minute
-    #[arg(
-        long,
-        value_name = "FACTOR",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "1",
-        value_parser = crate::commands::pace::factor,
-        requires = "file"
-    )]
-    pace: Option<f64>,
-
-    /// Let a follower forward commands to the leader, for clients that cannot reach every node
-    #[arg(long)]
-    forward: bool,
-}
-
-/// Propose commands to a cluster.
-///
-/// Commands are any JSON that serde would write for their type, given as arguments or in a file; docs/shell.md has the
-/// forms for bytes, large integers and other keys than strings. They are proposed in order and in a session: a command
-/// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The response to each
-/// command is printed as JSON.
+/// Commands are JSON, given as arguments or in a file; docs/shell.md has the forms for bytes, large integers and other
+/// keys than strings. They are proposed in order and in a session: a command whose outcome was lost is sent again until
+/// the outcome is known, and applied exactly once. The outcome of each command is printed.
 ///
 /// The exit code is 1 if a line is not a command, 3 if no leader accepted a command within the timeout, 4 if a command
 /// is not allowed, and 5 if an outcome is still unknown after the timeout. It is also 5 in place of 3 if earlier
 /// commands were applied, since a second run would apply them again.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft propose --config client.toml '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'\n  \
-        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file commands.ndjson")]
-pub(crate) struct SerdeProposeArgs {
+        {program} propose --config client.toml '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'\n  \
+        {program} propose --endpoint https://10.0.0.1:50051 --certs certs --file commands.ndjson")]
+pub(crate) struct ProposeArgs {
     #[command(flatten)]
     client: ClientArgs,
 
@@ -121,6 +61,27 @@ pub(crate) struct SerdeProposeArgs {
     /// Let a follower forward commands to the leader, for clients that cannot reach every node
     #[arg(long)]
     forward: bool,
+}
+
+// The flags that a program of the router adds. A doc comment here would replace the help of the command.
+#[derive(Debug, Args)]
+pub(crate) struct RouterArgs {
+    /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type
+    #[arg(long, conflicts_with = "pace")]
+    serde: bool,
+
+    /// Send each command at its recorded time: as long after the first one as the `at_ms` fields say. Optional
+    /// speed-up factor: --pace=60 replays an hour in a minute
+    #[arg(
+        long,
+        value_name = "FACTOR",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "1",
+        value_parser = crate::commands::pace::factor,
+        requires = "file"
+    )]
+    pace: Option<f64>,
 }
 
 /// A command of the router, or of a serde state.
@@ -194,25 +155,27 @@ struct Batch<C> {
 
 type Input<C> = mpsc::Receiver<Item<C>>;
 
-pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
-    if args.serde {
+pub(super) async fn run_for_router(args: ProposeArgs, router: RouterArgs) -> Result<(), Failure> {
+    if router.serde {
         let unserved = format!("{NO_SERDE_STATE}: if it runs Conveyor's router, leave out --serde");
-        propose_all(args, SerdeCommand::untyped, Some(&unserved)).await
+        propose_all(args, SerdeCommand::untyped, None, Some(&unserved)).await
     } else {
-        propose_all(args, input::router_command, None).await
+        propose_all(args, input::router_command, router.pace, None).await
     }
 }
 
-/// The `propose` of a host that has a serde state.
-pub(super) async fn run_for_serde_state(args: SerdeProposeArgs, parse: Parse<SerdeCommand>) -> Result<(), Failure> {
-    let SerdeProposeArgs { client, commands, file, forward } = args;
-    let args = ProposeArgs { client, commands, file, serde: true, pace: None, forward };
+pub(super) async fn run_for_serde_state(args: ProposeArgs, parse: Parse<SerdeCommand>) -> Result<(), Failure> {
     let unserved = format!("{NO_SERDE_STATE}: check that the endpoints belong to this service");
-    propose_all(args, parse, Some(&unserved)).await
+    propose_all(args, parse, None, Some(&unserved)).await
 }
 
-/// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
-async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: Option<&str>) -> Result<(), Failure> {
+/// `unserved` replaces the error of a cluster that lacks the gRPC service for the commands of a serde state.
+async fn propose_all<C: Command>(
+    args: ProposeArgs,
+    parse: Parse<C>,
+    pace: Option<f64>,
+    unserved: Option<&str>,
+) -> Result<(), Failure> {
     let source = match args.file {
         Some(path) => Source::open(&path, C::SHAPE)?,
         None => Source::of_arguments(args.commands, C::SHAPE),
@@ -223,7 +186,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: O
         unserved,
         session: None,
         next: None,
-        pace: args.pace.map(Pace::new),
+        pace: pace.map(Pace::new),
         invalid: Problems::default(),
         rejected: Problems::default(),
         applied: 0,
@@ -243,7 +206,7 @@ async fn propose_all<C: Command>(args: ProposeArgs, parse: Parse<C>, unserved: O
     if let Some((session, _)) = run.session.take() {
         // The session would expire anyway.
         let _ = session.close().await;
-    } else if run.invalid.count > 0 && !args.serde {
+    } else if run.invalid.count > 0 && C::SHAPE == Shape::Object {
         note!("note: for a service with a serde state of its own, give --serde");
     }
 

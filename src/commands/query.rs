@@ -1,4 +1,4 @@
-//! `conveyor-raft query`.
+//! `query`.
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
@@ -12,15 +12,15 @@ use crate::commands::output::{self, say};
 use crate::node::ReadConsistency;
 use crate::server::failure::Failure;
 
-/// Ask a service with a state machine of its own a query.
+/// Ask the service a query.
 ///
-/// The query and its answer are JSON, as serde would write their types. The service must answer with `typed_queries`.
-/// Bytes are written {"$bytes":"BASE64"}, and a map whose keys are not strings {"$map":[[KEY,VALUE]]}; docs/shell.md
-/// has all forms. With -o json, the answer comes with the index of the state that it reflects.
+/// The query and its answer are JSON, as serde would write their types. Bytes are written {"$bytes":"BASE64"}, and a
+/// map whose keys are not strings {"$map":[[KEY,VALUE]]}; docs/shell.md has all forms. With -o json, the answer comes
+/// with the index of the state that it reflects.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft query --endpoint unix:1.sock '\"colour\"'\n  \
-        conveyor-raft query --endpoint https://10.0.0.1:50051 --certs certs '{\"Get\":{\"key\":\"colour\"}}' -o json")]
+        {program} query --endpoint unix:1.sock '\"colour\"'\n  \
+        {program} query --endpoint https://10.0.0.1:50051 --certs certs '{\"Get\":{\"key\":\"colour\"}}' -o json")]
 pub(crate) struct QueryArgs {
     #[command(flatten)]
     client: ClientArgs,

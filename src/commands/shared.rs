@@ -1,15 +1,24 @@
-//! The commands that `conveyor-raft` and a host have in common.
+//! The command line that every program with all commands has. Each adds its `dev`, and may add more.
 
-use clap::{ArgMatches, Subcommand};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
-use super::{backup, certs, health, leadership, members, propose, query, snapshot, status, top, upgrade, wal, watch};
+use super::invocation::Invocation;
+use super::serde_command::{Parse, SerdeCommand};
+use super::{
+    backup, certs, completions, health, leadership, members, propose, query, router_help, snapshot, status, top,
+    upgrade, wal, watch,
+};
 use crate::server::failure::Failure;
+use crate::server::program::process::{LogArgs, with_name_in_examples};
 use crate::server::program::{Host, ServeArgs, config_check, recover, serve};
+
+const EXIT_CODES: &str = "Exit codes: 0 done; 1 failed; 2 invalid command line; 3 unavailable, retry later (nothing \
+                          was done); 4 not allowed; 5 outcome unknown";
 
 // The order decides under which heading `help::grouped` lists a command. A doc comment here would become the help of
 // the program.
 #[derive(Debug, Subcommand)]
-pub(super) enum SharedCommand {
+enum SharedCommand {
     Serve(ServeArgs),
     Config(config_check::ConfigArgs),
     Certs(certs::CertsArgs),
@@ -30,30 +39,101 @@ pub(super) enum SharedCommand {
     Backup(backup::BackupArgs),
     Wal(wal::WalArgs),
     Recover(recover::RecoverArgs),
+
+    // It follows the program's own commands.
+    #[command(display_order = 900)]
+    Completions(completions::CompletionsArgs),
 }
 
-impl SharedCommand {
-    /// `filter` is the value of `--log`.
-    pub(super) async fn run(self, host: Host, matches: &ArgMatches, filter: Option<String>) -> Result<(), Failure> {
+/// What a program knows of the commands of its state machine.
+#[derive(Clone, Copy)]
+pub(super) enum Machine {
+    Router,
+    Serde(Parse<SerdeCommand>),
+    /// They have no JSON form.
+    Other,
+}
+
+/// What decides a program's commands and their help.
+pub(super) struct Program {
+    pub(super) invocation: Invocation,
+    pub(super) version: String,
+    pub(super) machine: Machine,
+    pub(super) has_query: bool,
+}
+
+impl Program {
+    pub(super) fn has_propose(&self) -> bool {
+        !matches!(self.machine, Machine::Other)
+    }
+
+    /// The shared commands with the program's `Own`. `quick_start` is the first command line to try.
+    pub(super) fn command_line<Own: Subcommand>(&self, quick_start: &str) -> clap::Command {
+        // The first place is left for `dev`.
+        let mut all = Own::augment_subcommands(SharedCommand::augment_subcommands(
+            clap::Command::default().next_display_order(1),
+        ));
+        if matches!(self.machine, Machine::Router) {
+            all = router_help::add_to(all);
+        }
+        let commands = all.get_subcommands().filter(|command| match command.get_name() {
+            "propose" => self.has_propose(),
+            "query" => self.has_query,
+            _ => true,
+        });
+
+        let line = LogArgs::augment_args(clap::Command::new(leaked(self.invocation.name())))
+            .about("Run this service, or call and operate its cluster")
+            .version(leaked(self.version.clone()))
+            .propagate_version(true)
+            .subcommand_required(true)
+            .subcommands(commands.cloned())
+            .after_help(format!(
+                "{EXIT_CODES}\n\nQuick start:\n  {quick_start}\n\nHelp for a command: {{program}} help COMMAND"
+            ));
+        with_name_in_examples(line, &self.invocation.for_help())
+    }
+
+    /// Runs a command that is not one of `Own`.
+    pub(super) async fn execute<Own: Subcommand>(&self, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
         let knows_router = host.is_router();
-        match self {
-            Self::Serve(args) => serve::run(host, args, filter).await,
-            Self::Config(args) => config_check::run(&host, args).await,
-            Self::Certs(args) => certs::run(args),
-            Self::Propose(args) => propose::run(args).await,
-            Self::Query(args) => query::run(args, knows_router).await,
-            Self::Watch(args) => watch::run(args, matches, knows_router).await,
-            Self::Status(args) => status::run(args).await,
-            Self::Top(args) => top::run(args, knows_router).await,
-            Self::Health(args) => health::run(args).await,
-            Self::Members(args) => members::run(args).await,
-            Self::TransferLeadership(args) => leadership::transfer(args).await,
-            Self::Leave(args) => leadership::leave(args).await,
-            Self::Snapshot(args) => snapshot::run(args, matches).await,
-            Self::Upgrade(args) => upgrade::run(args).await,
-            Self::Backup(args) => backup::run(&host, args).await,
-            Self::Wal(args) => wal::run(args, knows_router),
-            Self::Recover(args) => recover::run(&host, args).await,
+        match SharedCommand::from_arg_matches(matches)? {
+            SharedCommand::Serve(args) => serve::run(host, args, LogArgs::from_arg_matches(matches)?.log).await,
+            SharedCommand::Config(args) => config_check::run(&host, args).await,
+            SharedCommand::Certs(args) => certs::run(args),
+            SharedCommand::Propose(args) => match self.machine {
+                Machine::Serde(parse) => propose::run_for_serde_state(args, parse).await,
+                _ => {
+                    let own = matches.subcommand_matches("propose").expect("this command runs");
+                    propose::run_for_router(args, FromArgMatches::from_arg_matches(own)?).await
+                }
+            },
+            SharedCommand::Query(args) => query::run(args, knows_router).await,
+            SharedCommand::Watch(args) => watch::run(args, matches, knows_router).await,
+            SharedCommand::Status(args) => status::run(args).await,
+            SharedCommand::Top(args) => top::run(args, knows_router).await,
+            SharedCommand::Health(args) => health::run(args).await,
+            SharedCommand::Members(args) => members::run(args).await,
+            SharedCommand::TransferLeadership(args) => leadership::transfer(args).await,
+            SharedCommand::Leave(args) => leadership::leave(args).await,
+            SharedCommand::Snapshot(args) => snapshot::run(args, matches).await,
+            SharedCommand::Upgrade(args) => upgrade::run(args).await,
+            SharedCommand::Backup(args) => backup::run(&host, args).await,
+            SharedCommand::Wal(args) => wal::run(args, knows_router),
+            SharedCommand::Recover(args) => recover::run(&host, args).await,
+            SharedCommand::Completions(args) => completions::run(&args, self.below_prefix::<Own>()),
         }
     }
+
+    /// The command line as a shell sees it, with the host's own commands that lead to these.
+    pub(super) fn below_prefix<Own: Subcommand>(&self) -> clap::Command {
+        let mut words = self.invocation.commands().into_iter().map(leaked).rev();
+        let innermost = self.command_line::<Own>("").name(words.next().unwrap_or_default());
+        words.fold(innermost, |inner, word| clap::Command::new(word).subcommand(inner))
+    }
+}
+
+/// Clap takes only static names, unless its feature `string` is on for the whole program.
+fn leaked(text: String) -> &'static str {
+    text.leak()
 }

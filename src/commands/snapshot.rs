@@ -1,4 +1,4 @@
-//! `conveyor-raft snapshot`.
+//! `snapshot`.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// most 60 s, it can only shorten that wait.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft snapshot --endpoint https://10.0.0.1:50051 --certs certs")]
+        {program} snapshot --endpoint https://10.0.0.1:50051 --certs certs")]
 pub(crate) struct SnapshotArgs {
     #[command(flatten)]
     client: ClientArgs,

@@ -1,4 +1,4 @@
-//! `conveyor-raft status`.
+//! `status`.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,6 @@ use crate::commands::split;
 use crate::commands::upgrade::in_use;
 use crate::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
 use crate::server::failure::{Exit, Failure};
-use crate::server::own_command::own_command;
 
 /// Show the status of nodes.
 ///
@@ -19,7 +18,7 @@ use crate::server::own_command::own_command;
 /// endpoint is asked. The JSON output always includes the connection statistics of --links.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft status --endpoint http://127.0.0.1:50051,http://127.0.0.1:50061")]
+        {program} status --endpoint http://127.0.0.1:50051,http://127.0.0.1:50061")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -129,11 +128,9 @@ pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String
     let reasons = failed.map_or_else(String::new, |link| format!(" ({})", counted(&link.downs)));
     Some(format!(
         "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open. \
-         If the address is wrong, run `{} members update {node} --address HOST:PORT` and correct its \
+         If the address is wrong, run `members update {node} --address HOST:PORT` and correct its \
          [peers] advertise",
-        leader.node_id,
-        peer.address,
-        own_command()
+        leader.node_id, peer.address
     ))
 }
 

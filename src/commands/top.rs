@@ -1,4 +1,4 @@
-//! `conveyor-raft top`.
+//! `top`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -30,12 +30,11 @@ const CLOCK_SIZED: u64 = 1_000_000_000_000;
 /// One line per member, found through the endpoints: role, term, applied index, committed entries that it has not
 /// applied, entries applied per second, and time since the leader last heard from it. A terminal is redrawn; other
 /// outputs get one table after another or, with -o json, one array per line. With --once the exit code is 3 if one of
-/// the given endpoints did not answer, and 1 if they are split into separate clusters. A line below the table counts
-/// Conveyor's pipelines by state.
+/// the given endpoints did not answer, and 1 if they are split into separate clusters.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft top --endpoint http://127.0.0.1:50051\n  \
-        conveyor-raft top --config client.toml --once")]
+        {program} top --endpoint http://127.0.0.1:50051\n  \
+        {program} top --config client.toml --once")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -54,16 +53,11 @@ pub(crate) struct TopArgs {
     wide: bool,
 }
 
-/// Whether `top` has its line about pipelines, which is read as by the commands for Conveyor's router.
-pub(crate) fn counts_pipelines(knows_router: bool) -> bool {
-    knows_router && cfg!(feature = "cli")
-}
-
 pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let every = Duration::from_secs(args.every);
     let (counted, mut line) = watch::channel(String::new());
-    let is_counting = counts_pipelines(knows_router) && !client.json;
+    let is_counting = knows_router && cfg!(feature = "cli") && !client.json;
 
     let show = async {
         let mut view = View::default();

@@ -1,4 +1,4 @@
-//! `conveyor-raft upgrade`.
+//! `upgrade`.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -24,7 +24,7 @@ pub(crate) struct UpgradeArgs {
 enum UpgradeCommand {
     /// Show the versions of the cluster, what each member supports, what an upgrade waits for, and the members' advice.
     #[command(after_help = "Example:\n  \
-            conveyor-raft upgrade status --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} upgrade status --endpoint https://10.0.0.1:50051 --certs certs")]
     Status(ClientArgs),
     /// End a held upgrade. Afterwards no node can go back.
     ///
@@ -32,7 +32,7 @@ enum UpgradeCommand {
     /// differing digests, is shown but prevents nothing, so read `upgrade status` first. Works at any member, and is
     /// safe to repeat. Needs an operator certificate.
     #[command(after_help = "Example:\n  \
-            conveyor-raft upgrade finalize --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} upgrade finalize --endpoint https://10.0.0.1:50051 --certs certs")]
     Finalize(ClientArgs),
 }
 

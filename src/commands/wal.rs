@@ -1,4 +1,4 @@
-//! `conveyor-raft wal`.
+//! `wal`.
 
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -45,13 +45,13 @@ enum WalCommand {
 /// Print the contents of the log files, as far as they can be read.
 ///
 /// Prints term, vote and log start (never the directory's secrets), HINT, each segment header, and each batch with
-/// its entries. Commands of the router and of serde states are shown as `propose` takes them; long ones in full with
-/// -o json only. For another encoding, use --payloads. Damage is reported, and reading continues with the next intact
-/// batch. Use `verify` to find out whether the log would open.
+/// its entries. Commands are shown as `propose` takes them; long ones in full with -o json only. For an encoding that
+/// `propose` lacks, use --payloads. Damage is reported, and reading continues with the next intact batch. Use `verify`
+/// to find out whether the log would open.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft wal dump /var/lib/conveyor-raft/data\n  \
-        conveyor-raft wal dump /var/lib/conveyor-raft/data --from 100 --to 120 --payloads text")]
+        {program} wal dump /var/lib/shop/data\n  \
+        {program} wal dump /var/lib/shop/data --from 100 --to 120 --payloads text")]
 struct WalDumpArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
@@ -91,12 +91,12 @@ enum PayloadForm {
 /// would be refused or if its snapshot is damaged or missing. The store of a state machine on disk is not checked.
 ///
 /// Releases before 0.1.7 did not record whether the state is in memory or on disk. If only such releases have started
-/// the directory, a missing snapshot gives only a warning, unless the log is the router's.
+/// the directory, a missing snapshot gives only a warning.
 ///
 /// The log of a running node may change during the check; a write in progress is not reported as damage. Such a log
 /// is reported as unclean, because it has not been closed.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  conveyor-raft wal verify /var/lib/conveyor-raft/data")]
+#[command(after_help = "Example:\n  {program} wal verify /var/lib/shop/data")]
 struct WalVerifyArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
@@ -115,8 +115,8 @@ struct WalVerifyArgs {
 #[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]))]
 #[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft wal repair /var/lib/conveyor-raft/data --dry-run\n  \
-        conveyor-raft wal repair /var/lib/conveyor-raft/data --yes")]
+        {program} wal repair /var/lib/shop/data --dry-run\n  \
+        {program} wal repair /var/lib/shop/data --yes")]
 struct WalRepairArgs {
     /// Data directory of a stopped node
     dir: PathBuf,

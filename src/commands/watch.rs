@@ -1,4 +1,4 @@
-//! `conveyor-raft watch`.
+//! `watch`.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -38,17 +38,11 @@ const REMINDER: Duration = Duration::from_secs(600);
 /// were removed and no member can be reached, or if you give both --once and --timeout and no node answers in that
 /// time.
 ///
-/// A service with a state machine of its own must call `serve_watches`. Its values are converted from MessagePack to
-/// JSON, unless you give --raw.
-///
-/// The router's keys are /sidecars/ID, /services/ID, /pipelines/ID, /assignments/SIDECAR/PIPELINE,
-/// /locations/NAME/SIDECAR, /groups/ID, /offsets/source/SOURCE/PARTITION, /offsets/group/GROUP/SOURCE/PARTITION,
-/// /watermarks/SOURCE/PARTITION and /checkpoints/SERVICE; in an id, / is written %2F and % is written %25.
+/// The service must call `serve_watches`. Its values are converted from MessagePack to JSON, unless you give --raw.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft watch --endpoint http://127.0.0.1:50051\n  \
-        conveyor-raft watch --endpoint https://10.0.0.1:50051 --certs certs \
-        --prefix /sidecars/shop%2F --prefix /pipelines/ --json")]
+        {program} watch --endpoint http://127.0.0.1:50051\n  \
+        {program} watch --endpoint https://10.0.0.1:50051 --certs certs --prefix /orders/ --json")]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     client: ClientArgs,

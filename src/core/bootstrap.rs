@@ -209,7 +209,7 @@ impl RaftCore {
         }
         let text = format!(
             "this node's data directory is empty, but its cluster exists, as node {member} reports. If this node was a \
-             member, mount or restore its old directory, or else run `conveyor-raft members replace {}`. If it is \
+             member, mount or restore its old directory, or else run `members replace {}`. If it is \
              new, add it as a member, or wait if the cluster is being created right now",
             self.me.node
         );

@@ -82,7 +82,7 @@ impl RaftCore {
             "{evidence}, as happens if the nodes start from copies that were made at different times. Keep this \
              node's data directory, which may hold the only copy of acknowledged commands. To save those, stop all \
              nodes and make a new cluster from it with `recover`, which loses what only the others have. To give them \
-             up, move the directory aside, start with `join = true`, and run `conveyor-raft members replace {}`",
+             up, move the directory aside, start with `join = true`, and run `members replace {}`",
             self.me().node
         );
         self.fail(reason, out);

@@ -60,7 +60,7 @@ const OWN_LIST: &str = "client-ca.crl";
 pub enum EdgeTlsError {
     /// A file cannot be read.
     #[error(
-        "cannot read {path}: {source}; make certificates with `conveyor-raft certs init`, \
+        "cannot read {path}: {source}; make certificates with `certs init`, \
          or with `certs client` or `certs add` from a secret"
     )]
     Read {

@@ -112,8 +112,8 @@ impl Addresses {
         };
         if !is_peer_address(stored) {
             return Some(format!(
-                "this node is stored at {stored:?}, which cannot be dialled: set `advertise`, and run `conveyor-raft \
-                 members update {node} --address HOST:PORT` (`Change::Update`)"
+                "this node is stored at {stored:?}, which cannot be dialled: set `advertise`, and run \
+                 `members update {node} --address HOST:PORT` (`Change::Update`)"
             ));
         }
 
@@ -133,7 +133,7 @@ impl Addresses {
         (!own.is_empty() && own != stored).then(|| {
             format!(
                 "this node has the client endpoint {own}, but clients are sent to the stored one, {stored:?}: correct \
-                 `client_endpoint` (`[edge] advertise`), or run `conveyor-raft members update {node} \
+                 `client_endpoint` (`[edge] advertise`), or run `members update {node} \
                  --client-endpoint {own}` (`Change::Update`)"
             )
         })

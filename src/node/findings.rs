@@ -42,7 +42,7 @@ pub(crate) enum Finding {
     TooOld(String),
     #[error(
         "this node advertises {advertised}, but the cluster's configuration has {configured}: another leader that \
-         reaches it only at the new address updates that; otherwise correct `advertise` or run `conveyor-raft members \
+         reaches it only at the new address updates that; otherwise correct `advertise` or run `members \
          update {node} --address {advertised}`"
     )]
     OtherAddress { node: NodeId, advertised: String, configured: String },

@@ -101,22 +101,20 @@ pub enum CertsError {
     #[error("a certificate is valid for 1 to 3650 days, not {0}")]
     Days(u32),
     /// The directory has no certificate for that name.
-    #[error("the directory has no certificate of {0}; `conveyor-raft certs show` lists all, and --serial takes any")]
+    #[error("the directory has no certificate of {0}; `certs show` lists all, and --serial takes any")]
     Nobody(String),
     /// Not a serial number.
-    #[error(
-        "`{0}` is not a serial number: give up to 20 bytes in hexadecimal, as `conveyor-raft certs show` prints them"
-    )]
+    #[error("`{0}` is not a serial number: give up to 20 bytes in hexadecimal, as `certs show` prints them")]
     Serial(String),
     /// A CA's certificate cannot be revoked.
-    #[error("{0} is a CA, which cannot be revoked; replace it with `conveyor-raft certs rotate`")]
+    #[error("{0} is a CA, which cannot be revoked; replace it with `certs rotate`")]
     RevokeCa(String),
     /// Another step comes first.
-    #[error("run `conveyor-raft certs rotate {0}` first")]
+    #[error("run `certs rotate {0}` first")]
     Turn(&'static str),
     /// Certificates of the old CAs remain.
     #[error(
-        "still signed by the old CA: {}. Reissue them with `conveyor-raft certs rotate issue`, or delete unused ones",
+        "still signed by the old CA: {}. Reissue them with `certs rotate issue`, or delete unused ones",
         list(.0)
     )]
     Lagging(Vec<PathBuf>),

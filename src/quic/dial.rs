@@ -380,7 +380,7 @@ impl Dialer {
                     %address,
                     %configured,
                     "the peer answers at another address than the cluster's configuration has: unless the leader \
-                     updates it, run `conveyor-raft members update {node} --address {address}`"
+                     updates it, run `members update {node} --address {address}`"
                 );
             }
             tokio::time::sleep(ASK_AGAIN).await;

@@ -172,7 +172,7 @@ impl Reason {
             Self::TheirsUnknown(_) => "compare the versions of both nodes",
             Self::Certificate(..) => {
                 "compare the peer's certificate, its dates and CA with this node's CA bundle; \
-                 `conveyor-raft certs` makes new ones"
+                 `certs` makes new ones"
             }
             Self::OwnCertificate(..) => "compare this node's certificate, its dates and CA with the peer's CA bundle",
             Self::Tls(_) => "see that both run conveyor-raft and show a certificate",

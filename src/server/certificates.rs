@@ -10,7 +10,6 @@ use rustls_pki_types::{ServerName, UnixTime};
 use super::company::{CompanyFiles, CompanyPeers, edge_identity};
 use super::config::{Config, Plaintext};
 use super::failure::{Context, Failure};
-use super::own_command::own_command;
 use crate::grpc::{EdgeFiles, EdgeIdentity, ExpectedServer};
 use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;
@@ -307,11 +306,10 @@ fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failu
         (Some(secret), Some(cluster)) => Ok(Some(Source::Secret(secret, cluster.clone()))),
         (Some(_), None) => Err(Failure::new("a secret needs [peers] cluster: a name that is the same on all nodes")),
         (None, _) if peers.company_ca.is_some() => Ok(None),
-        (None, _) => Err(Failure::new(format!(
-            "no certificates: set [peers] secret_file or CONVEYOR_RAFT_SECRET (`{} certs secret` generates one), or \
+        (None, _) => Err(Failure::new(
+            "no certificates: set [peers] secret_file or CONVEYOR_RAFT_SECRET (`certs secret` generates one), or \
              [peers] ca, cert, key and crl, or [peers] company_ca and the keys that go with it",
-            own_command()
-        ))),
+        )),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::state_machine::StateMachine;
 
 /// Run a node of this service, or work on its files.
 #[derive(Parser)]
-#[command(after_help = "The program conveyor-raft makes certificates, and manages the running cluster.")]
+#[command(after_help = "For commands that this program lacks, such as `certs` and `members`, see docs/operations.md.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -110,18 +110,7 @@ fn parse(mut args: Vec<OsString>) -> Result<(clap::ArgMatches, Cli), clap::Error
     }
     let program = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&program).file_name().unwrap_or_default();
-    let command = with_examples_of(&name.to_string_lossy(), Cli::command());
+    let command = process::with_name_in_examples(Cli::command(), &name.to_string_lossy());
     let matches = command.try_get_matches_from([program].into_iter().chain(args))?;
     Cli::from_arg_matches(&matches).map(|cli| (matches, cli))
-}
-
-/// Names the host in the examples of its commands, since `conveyor-raft` cannot read the host's state.
-fn with_examples_of(host: &str, mut command: clap::Command) -> clap::Command {
-    if let Some(mut text) = command.get_after_help().map(ToString::to_string) {
-        for name in ["config", "backup", "recover"] {
-            text = text.replace(&format!("conveyor-raft {name}"), &format!("{host} {name}"));
-        }
-        command = command.after_help(text);
-    }
-    command.mut_subcommands(|subcommand| with_examples_of(host, subcommand))
 }

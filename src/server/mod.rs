@@ -43,7 +43,6 @@ mod host;
 mod logging;
 mod machines;
 mod metrics;
-pub(crate) mod own_command;
 mod preflight;
 pub(crate) mod program;
 mod queries;

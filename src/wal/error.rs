@@ -143,7 +143,7 @@ impl fmt::Display for Damage {
         write!(
             f,
             ". Evidence that this was durable: {}. Nothing was changed. Look at it with \
-             `conveyor-raft wal verify` and `wal dump`; then move the directory away, start the \
+             `wal verify` and `wal dump`; then move the directory away, start the \
              node with an empty one and let the leader `replace` it",
             self.evidence
         )

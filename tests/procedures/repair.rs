@@ -45,7 +45,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
 
     // The node does not start, says why and what to do, and touches nothing.
     let said = site.refused(node);
-    assert!(said.contains("conveyor-raft wal verify"), "{said}");
+    assert!(said.contains("`wal verify`"), "{said}");
     let found = wal("verify", &dir, &[]);
     assert!(!found.status.success(), "{}", stdout(&found));
     let plan = wal("repair", &dir, &["--dry-run"]);

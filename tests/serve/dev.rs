@@ -383,11 +383,16 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
 
     let version = format!("shop 1.2.3 (conveyor-raft {})\n", env!("CARGO_PKG_VERSION"));
     assert!(stdout(&shop.run("typed --version")).ends_with(&version));
-    assert!(shop.refusal("typed serve").contains("`shop --exact "));
-    assert!(shop.refusal("plain serve").contains("`conveyor-raft help serve`"));
+    assert!(shop.refusal("plain serve").contains("`help serve`"));
+    for command in ["", "serve", "config check", "backup verify", "backup restore", "recover"] {
+        let help = stdout(&shop.run(&format!("plain {command} --help")));
+        assert!(
+            help.contains("Usage: shop") && !help.contains("conveyor-raft") && !help.contains("{program}"),
+            "{help}"
+        );
+    }
     let no_secret = "[node]\nid = 1\ndata_dir = 'data'\n[peers]\nlist = [{ id = 1, addr = '127.0.0.1:1' }]\n";
     fs::write(shop.path("node.toml"), no_secret).expect("written");
-    assert!(shop.refusal("typed config check -c node.toml").contains(" typed certs secret`"));
-    assert!(shop.refusal("plain config check -c node.toml").contains("`conveyor-raft certs secret`"));
+    assert!(shop.refusal("plain config check -c node.toml").contains("`certs secret`"));
     assert!(stdout(&shop.run("typed completions fish")).contains("complete -c shop "));
 }

@@ -1,4 +1,4 @@
-//! `conveyor-raft backup`.
+//! `backup`.
 
 mod nodes;
 mod part;
@@ -43,7 +43,7 @@ enum BackupCommand {
     /// The node continues to serve meanwhile. Returns when the file is on disk and has been read back. An
     /// interrupted command leaves nothing behind.
     #[command(after_help = "Example:\n  \
-            conveyor-raft backup create nightly-1 --endpoint https://10.0.0.2:50051 --certs certs")]
+            {program} backup create nightly-1 --endpoint https://10.0.0.2:50051 --certs certs")]
     Create {
         #[command(flatten)]
         client: ClientArgs,
@@ -76,9 +76,9 @@ enum BackupCommand {
     /// Give that node as the only endpoint, or a repeated command may found the cluster again at another.
     /// --validate-only works on any node: it restores into a temporary state and prints the record counts.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft backup restore-node nightly-1 --validate-only \
+            {program} backup restore-node nightly-1 --validate-only \
             --endpoint https://10.0.0.2:50051 --certs certs\n  \
-            conveyor-raft backup restore-node nightly-1 --cluster 5d41402abc4b2a76b9719d911017c592 \
+            {program} backup restore-node nightly-1 --cluster 5d41402abc4b2a76b9719d911017c592 \
             --endpoint https://10.0.0.2:50051 --certs new-certs")]
     RestoreNode {
         #[command(flatten)]
@@ -113,7 +113,7 @@ enum BackupCommand {
     /// Backups with another cluster id stay. Unconfirmed backups are counted separately, so they displace no confirmed
     /// one.
     #[command(after_help = "Example:\n  \
-        conveyor-raft backup cleanup --keep 24 --dry-run --endpoint https://10.0.0.2:50051 --certs certs")]
+        {program} backup cleanup --keep 24 --dry-run --endpoint https://10.0.0.2:50051 --certs certs")]
     Cleanup {
         #[command(flatten)]
         client: ClientArgs,

@@ -39,7 +39,7 @@ const ENDED_EARLY: &str = "the node ended the stream before the last byte";
 /// for use in a pipe; check the exit code then.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft backup fetch nightly-1 --out nightly-1.snapshot \
+        {program} backup fetch nightly-1 --out nightly-1.snapshot \
         --endpoint https://10.0.0.2:50051 --certs certs")]
 pub(super) struct FetchArgs {
     #[command(flatten)]
@@ -231,7 +231,7 @@ impl<'a, W: Write> Fetching<'a, W> {
 /// again within an hour also resumes.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft backup upload nightly-1.snapshot --id nightly-1 \
+        {program} backup upload nightly-1.snapshot --id nightly-1 \
         --endpoint https://10.0.0.2:50051 --certs certs")]
 pub(super) struct UploadArgs {
     #[command(flatten)]

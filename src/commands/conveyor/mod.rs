@@ -8,44 +8,24 @@ mod state;
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, FromArgMatches, Subcommand};
 
-use super::completions::{self, CompletionsArgs};
-use super::shared::SharedCommand;
-use super::{EXIT_CODES, help};
+use super::help;
+use super::invocation::Invocation;
+use super::shared::{Machine, Program};
 use crate::server::failure::Failure;
 use crate::server::program::{Host, process};
 
-/// Operate and call any conveyor-raft cluster, or run one as Conveyor's router.
-///
-/// Several nodes keep one state: a command is applied once a majority has it on disk, and each node applies the same
-/// commands in the same order. One node leads and takes the commands; if it fails, the others elect another within a
-/// fraction of a second.
-#[derive(Debug, Parser)]
-#[command(
-    version,
-    propagate_version = true,
-    arg_required_else_help = true,
-    after_help = format!(
-        "{EXIT_CODES}\n\nQuick start:\n  \
-         echo '{{\"CreatePipeline\":{{\"pipeline_id\":\"a\"}}}}' | conveyor-raft dev --input -\n\n\
-         Help for a command: conveyor-raft help COMMAND"
-    )
-)]
-pub(super) struct Cli {
-    #[command(subcommand)]
-    command: Command,
+const ABOUT: &str = "Operate and call any conveyor-raft cluster, or run one as Conveyor's router";
+const INTRODUCTION: &str = "Several nodes keep one state: a command is applied once a majority has it on disk, and \
+    each node applies the same commands in the same order. One node leads and takes the commands; if it fails, the \
+    others elect another within a fraction of a second.";
+const QUICK_START: &str = r#"echo '{"CreatePipeline":{"pipeline_id":"a"}}' | conveyor-raft dev --input -"#;
 
-    #[command(flatten)]
-    log: process::LogArgs,
-}
-
-// The order decides under which heading `help::grouped` lists a command.
 #[derive(Debug, Subcommand)]
 enum Command {
+    #[command(display_order = 0)]
     Dev(dev::DevArgs),
-    #[command(flatten)]
-    Shared(SharedCommand),
 
     State(state::StateArgs),
     Pipelines(fleet::pipelines::PipelinesArgs),
@@ -53,41 +33,54 @@ enum Command {
     Groups(fleet::groups::GroupsArgs),
     Offsets(fleet::offsets::OffsetsArgs),
     Import(import::ImportArgs),
+}
 
-    Completions(CompletionsArgs),
+fn program() -> Program {
+    Program {
+        invocation: Invocation::new(vec!["conveyor-raft".into()], &[]),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        machine: Machine::Router,
+        // It calls other services too.
+        has_query: true,
+    }
+}
+
+pub(super) fn command_line() -> clap::Command {
+    let line = program().command_line::<Command>(QUICK_START);
+    line.about(ABOUT).long_about(format!("{ABOUT}.\n\n{INTRODUCTION}")).arg_required_else_help(true)
 }
 
 /// Runs the command of `conveyor-raft` that the process's arguments name. This is no part of the API.
 pub fn run_program() -> ExitCode {
-    let matches = help::grouped(Cli::command()).get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    process::run(&matches, run(cli, &matches))
+    let matches = help::grouped(command_line()).get_matches();
+    process::run(&matches, run(&matches))
 }
 
-async fn run(Cli { command, log }: Cli, matches: &ArgMatches) -> Result<(), Failure> {
-    match command {
+async fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    if !matches.subcommand_name().is_some_and(Command::has_subcommand) {
+        return program().execute::<Command>(Host::router(), matches).await;
+    }
+    match Command::from_arg_matches(matches)? {
         Command::Dev(args) => dev::run(args).await,
-        Command::Shared(command) => command.run(Host::router(), matches, log.log).await,
         Command::State(args) => state::run(args).await,
         Command::Pipelines(args) => fleet::pipelines::run(args).await,
         Command::Sidecars(args) => fleet::sidecars::run(args).await,
         Command::Groups(args) => fleet::groups::run(args).await,
         Command::Offsets(args) => fleet::offsets::run(args).await,
         Command::Import(args) => import::run(args).await,
-        Command::Completions(args) => completions::run(&args, Cli::command()),
     }
 }
 
 #[cfg(test)]
 #[test]
 fn the_command_line_is_well_formed() {
-    Cli::command().debug_assert();
+    command_line().debug_assert();
 }
 
 #[cfg(test)]
 #[test]
 fn all_commands_have_the_same_short_flags() {
-    let mut program = <Cli as clap::CommandFactory>::command();
+    let mut program = command_line();
     program.build();
     let mut left = vec![&program];
     while let Some(command) = left.pop() {

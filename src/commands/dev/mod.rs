@@ -18,10 +18,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::folder::Folder;
 use self::lock::Lock;
 use self::nodes::Nodes;
-pub(super) use self::report::Calls;
 use self::report::Report;
 use super::invocation::{Invocation, quoted};
 use super::output::{self, FormatArgs, note, say};
+use super::shared::Program;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{Host, ServeArgs, serve};
 
@@ -38,9 +38,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// of a node, but not those of the program's own sections. Each node logs to a file there.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft dev\n  \
-        conveyor-raft dev --nodes 5 --dir demo\n  \
-        conveyor-raft dev --dir demo --node 2")]
+        {program} dev\n  \
+        {program} dev --nodes 5 --dir demo\n  \
+        {program} dev --dir demo --node 2")]
 pub(super) struct DevArgs {
     /// Number of nodes; default: 3, or that of the directory that is continued
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=9))]
@@ -60,13 +60,8 @@ pub(super) struct DevArgs {
 }
 
 /// `filter` is the value of `--log`.
-pub(super) async fn run(
-    host: Host,
-    args: DevArgs,
-    filter: Option<String>,
-    invocation: &Invocation,
-    calls: Calls,
-) -> Result<(), Failure> {
+pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, program: &Program) -> Result<(), Failure> {
+    let invocation = &program.invocation;
     if let (Some(dir), Some(node)) = (&args.dir, args.node) {
         return run_node(host, dir, node, filter).await;
     }
@@ -83,7 +78,7 @@ pub(super) async fn run(
     let lock = Lock::take(folder.path()).await?;
 
     let variables = host.section_variables();
-    let trial = Trial { folder: &folder, invocation, calls, variables, is_temporary: temporary.is_some() };
+    let trial = Trial { folder: &folder, program, variables, is_temporary: temporary.is_some() };
     let mut nodes = Nodes::default();
     let ran = tokio::select! {
         Err(failure) = trial.run(&mut nodes, filter.as_deref(), args.format.json()) => Err(failure),
@@ -122,8 +117,7 @@ fn temporary_directory(invocation: &Invocation) -> Result<TempDir, Failure> {
 /// A directory, and the program that runs in it.
 struct Trial<'a> {
     folder: &'a Folder,
-    invocation: &'a Invocation,
-    calls: Calls,
+    program: &'a Program,
     /// The variables that are set for the host's sections.
     variables: Vec<String>,
     is_temporary: bool,
@@ -133,11 +127,11 @@ impl Trial<'_> {
     /// Returns only if the cluster cannot start.
     async fn run(&self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<Infallible, Failure> {
         for id in self.folder.ids() {
-            nodes.start(self.invocation.again()?, self.folder, id, filter).await?;
+            nodes.start(self.program.invocation.again()?, self.folder, id, filter).await?;
         }
         let leader = nodes.wait_until_serving(&self.folder.operator()?).await?;
 
-        let report = Report::new(self.folder, nodes, leader, &self.invocation.for_shell(), self.calls, &self.variables);
+        let report = Report::new(self.folder, nodes, leader, self.program, &self.variables);
         if json {
             say!("{}", output::json(&report)?);
         } else {
@@ -152,7 +146,7 @@ impl Trial<'_> {
 
     /// The command that continues this directory.
     fn command(&self) -> String {
-        format!("{} dev --dir {}", self.invocation.for_shell(), quoted(self.folder.path()))
+        format!("{} dev --dir {}", self.program.invocation.for_shell(), quoted(self.folder.path()))
     }
 
     fn with_files(&self, failure: &Failure) -> Failure {

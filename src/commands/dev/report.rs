@@ -6,13 +6,7 @@ use super::folder::Folder;
 use super::nodes::Nodes;
 use crate::commands::invocation::quoted;
 use crate::commands::output::say;
-
-/// Whether the program has the commands that need JSON for the types of its state machine.
-#[derive(Clone, Copy)]
-pub(in crate::commands) struct Calls {
-    pub(in crate::commands) propose: bool,
-    pub(in crate::commands) query: bool,
-}
+use crate::commands::shared::Program;
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -44,15 +38,7 @@ struct Commands {
 }
 
 impl Report {
-    /// `program` is what a shell needs before a command.
-    pub(super) fn new(
-        folder: &Folder,
-        nodes: &Nodes,
-        leader: u64,
-        program: &str,
-        calls: Calls,
-        variables: &[String],
-    ) -> Self {
+    pub(super) fn new(folder: &Folder, nodes: &Nodes, leader: u64, program: &Program, variables: &[String]) -> Self {
         let nodes = Vec::from_iter(nodes.iter().map(|node| NodeReport {
             id: node.id,
             endpoint: node.endpoint.clone(),
@@ -60,15 +46,16 @@ impl Report {
             log: node.log.display().to_string(),
         }));
 
+        let shell = program.invocation.for_shell();
         // Variables override the content of `client.toml`, but not these flags.
         let endpoints = Vec::from_iter(nodes.iter().map(|node| node.endpoint.as_str())).join(",");
         let cluster = format!("--endpoint {} --certs {}", quoted(endpoints), quoted(folder.certs()));
         let commands = Commands {
-            write: calls.propose.then(|| format!("{program} propose {cluster} 'COMMAND'")),
-            read: calls.query.then(|| format!("{program} query {cluster} 'QUERY'")),
-            status: format!("{program} status --all {cluster}"),
+            write: program.has_propose().then(|| format!("{shell} propose {cluster} 'COMMAND'")),
+            read: program.has_query.then(|| format!("{shell} query {cluster} 'QUERY'")),
+            status: format!("{shell} status --all {cluster}"),
             kill: nodes.iter().find(|node| node.id == leader).map(|node| format!("kill -9 {}", node.pid)),
-            restart: format!("{program} dev --dir {} --node {leader}", quoted(folder.path())),
+            restart: format!("{shell} dev --dir {} --node {leader}", quoted(folder.path())),
         };
 
         let dir = folder.path().display().to_string();

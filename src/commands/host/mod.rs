@@ -1,22 +1,17 @@
 //! [`ServerBuilder::all_commands`]: the command line of a host that needs no `conveyor-raft` beside it.
 
-mod wording;
-
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
+use clap::{ArgMatches, FromArgMatches, Subcommand};
 
-use super::completions::{self, CompletionsArgs};
-use super::dev::{self, Calls, DevArgs};
+use super::dev::{self, DevArgs};
+use super::help;
 use super::invocation::Invocation;
-use super::propose::{self, SerdeProposeArgs};
-use super::serde_command::{Parse, SerdeCommand};
-use super::shared::SharedCommand;
-use super::{EXIT_CODES, help};
+use super::serde_command::SerdeCommand;
+use super::shared::{Machine, Program};
 use crate::server::ServerBuilder;
 use crate::server::failure::Failure;
-use crate::server::own_command::set_own_command;
 use crate::server::program::{Host, process};
 use crate::state_machine::StateMachine;
 
@@ -51,99 +46,45 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// to run if the given arguments are not the last ones of the process.
     pub fn all_commands(mut self, version: &str) -> Self {
         let version = format!("{version} (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
-        let parse = S::IS_SERDE_STATE.then_some::<Parse<_>>(SerdeCommand::typed::<S>);
-        self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, parse)));
+        let machine = match self.host.is_router() {
+            true => Machine::Router,
+            false if S::IS_SERDE_STATE => Machine::Serde(SerdeCommand::typed::<S>),
+            false => Machine::Other,
+        };
+        self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, machine)));
         self
     }
 }
 
 #[derive(Subcommand)]
 enum Command {
+    #[command(display_order = 0)]
     Dev(DevArgs),
-    #[command(flatten)]
-    Shared(Box<SharedCommand>),
-    Completions(CompletionsArgs),
 }
 
-/// What decides a host's commands and their help.
-struct Program {
-    invocation: Invocation,
-    version: String,
-    is_router: bool,
-    calls: Calls,
+fn command_line(program: &Program) -> clap::Command {
+    help::grouped(program.command_line::<Command>("{program} dev").bin_name(program.invocation.for_help()))
 }
 
-fn run(host: Host, mut args: Vec<OsString>, version: String, parse: Option<Parse<SerdeCommand>>) -> ExitCode {
-    let is_router = host.is_router();
-    let calls = Calls { propose: parse.is_some() || is_router, query: host.has_typed_queries && !is_router };
-    let program = Program { invocation: Invocation::of_process(&args), version, is_router, calls };
-    set_own_command(program.invocation.for_help());
-
+fn run(host: Host, mut args: Vec<OsString>, version: String, machine: Machine) -> ExitCode {
+    let has_query = host.has_typed_queries && !host.is_router();
+    let program = Program { invocation: Invocation::of_process(&args), version, machine, has_query };
     if args.is_empty() {
         args.push("help".into());
     }
-    let command_line = help::grouped(program.command_line().bin_name(program.invocation.for_help()));
-    match command_line.no_binary_name(true).try_get_matches_from(args) {
-        Ok(matches) => process::outside_runtime(move || process::run(&matches, program.execute(host, &matches, parse))),
+
+    match command_line(&program).no_binary_name(true).try_get_matches_from(args) {
+        Ok(matches) => process::outside_runtime(move || process::run(&matches, execute(&program, host, &matches))),
         Err(error) => process::print_usage(&error),
     }
 }
 
-impl Program {
-    fn command_line(&self) -> clap::Command {
-        let all = Command::augment_subcommands(clap::Command::default());
-        let own = all.get_subcommands().filter_map(|command| match command.get_name() {
-            "propose" if !self.calls.propose => None,
-            "query" if !self.calls.query => None,
-            "propose" if !self.is_router => Some(
-                SerdeProposeArgs::augment_args(clap::Command::new("propose"))
-                    .display_order(command.get_display_order()),
-            ),
-            _ => Some(command.clone()),
-        });
-        let own = own.map(|command| wording::for_host(command, &self.invocation, self.is_router));
-
-        let program = self.invocation.for_help();
-        process::LogArgs::augment_args(clap::Command::new(leaked(self.invocation.name())))
-            .about("Run this service, or call and operate its cluster")
-            .version(leaked(self.version.clone()))
-            .propagate_version(true)
-            .subcommand_required(true)
-            .subcommands(own)
-            .after_help(format!(
-                "{EXIT_CODES}\n\nQuick start:\n  {program} dev\n\nHelp for a command: {program} help COMMAND"
-            ))
+async fn execute(program: &Program, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
+    if !matches.subcommand_name().is_some_and(Command::has_subcommand) {
+        return program.execute::<Command>(host, matches).await;
     }
-
-    async fn execute(
-        self,
-        host: Host,
-        matches: &ArgMatches,
-        parse: Option<Parse<SerdeCommand>>,
-    ) -> Result<(), Failure> {
-        if let (Some(("propose", matches)), Some(parse)) = (matches.subcommand(), parse) {
-            return propose::run_for_serde_state(SerdeProposeArgs::from_arg_matches(matches)?, parse).await;
-        }
-
-        let filter = process::LogArgs::from_arg_matches(matches)?.log;
-        match Command::from_arg_matches(matches)? {
-            Command::Dev(args) => dev::run(host, args, filter, &self.invocation, self.calls).await,
-            Command::Shared(command) => command.run(host, matches, filter).await,
-            Command::Completions(args) => completions::run(&args, self.below_prefix()),
-        }
-    }
-
-    /// The command line as a shell sees it, with the host's own commands that lead to these.
-    fn below_prefix(&self) -> clap::Command {
-        let mut words = self.invocation.commands().into_iter().map(leaked).rev();
-        let innermost = self.command_line().name(words.next().unwrap_or_default());
-        words.fold(innermost, |inner, word| clap::Command::new(word).subcommand(inner))
-    }
-}
-
-/// Clap takes only static names, unless its feature `string` is on for the whole program.
-fn leaked(text: String) -> &'static str {
-    text.leak()
+    let Command::Dev(args) = Command::from_arg_matches(matches)?;
+    dev::run(host, args, process::LogArgs::from_arg_matches(matches)?.log, program).await
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `conveyor-raft members`.
+//! `members`.
 
 mod view;
 
@@ -23,7 +23,6 @@ use crate::proto::{
     StatusResponse,
 };
 use crate::server::failure::{Context, Failure};
-use crate::server::own_command::own_command;
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -48,7 +47,7 @@ enum MembersCommand {
     /// Waiting nodes are those with an empty directory that are connected to one of the endpoints; every endpoint
     /// is asked.
     #[command(after_help = "Example:\n  \
-            conveyor-raft members list --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} members list --endpoint https://10.0.0.1:50051 --certs certs")]
     List(ClientArgs),
     /// Add a node to the cluster.
     ///
@@ -56,8 +55,8 @@ enum MembersCommand {
     /// incarnation and addresses are taken from it. It becomes a voter once it has stored the leader's log, which
     /// it may then still be applying. With --learner it stays a learner until `members promote`.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft members add 4 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
-            conveyor-raft members add 5 --learner --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} members add 4 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
+            {program} members add 5 --learner --endpoint https://10.0.0.1:50051 --certs certs")]
     Add {
         /// Id of the new node
         node: u64,
@@ -77,7 +76,7 @@ enum MembersCommand {
     /// Its data directory can never rejoin; the node can, with an empty one. Stop the node when the command has
     /// returned. A leader transfers leadership first.
     #[command(after_help = "Example:\n  \
-            conveyor-raft members remove 1 --endpoint https://10.0.0.2:50051 --certs certs")]
+            {program} members remove 1 --endpoint https://10.0.0.2:50051 --certs certs")]
     Remove {
         /// Id of the member
         node: u64,
@@ -91,8 +90,8 @@ enum MembersCommand {
     /// once it has stored the leader's log; until then the old one keeps its vote. The new node
     /// must run and wait as for `members add`.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft members replace 3 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
-            conveyor-raft members replace 3 --with 6 --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} members replace 3 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
+            {program} members replace 3 --with 6 --endpoint https://10.0.0.1:50051 --certs certs")]
     Replace {
         /// Id of the voter to replace
         node: u64,
@@ -109,7 +108,7 @@ enum MembersCommand {
     },
     /// Make a learner a voter once it has stored the leader's log.
     #[command(after_help = "Example:\n  \
-        conveyor-raft members promote 5 --endpoint https://10.0.0.1:50051 --certs certs --wait")]
+        {program} members promote 5 --endpoint https://10.0.0.1:50051 --certs certs --wait")]
     Promote {
         /// Id of the learner
         node: u64,
@@ -123,7 +122,7 @@ enum MembersCommand {
     },
     /// Make a voter a learner.
     #[command(after_help = "Example:\n  \
-        conveyor-raft members demote 3 --endpoint https://10.0.0.1:50051 --certs certs")]
+        {program} members demote 3 --endpoint https://10.0.0.1:50051 --certs certs")]
     Demote {
         /// Id of the voter
         node: u64,
@@ -136,9 +135,9 @@ enum MembersCommand {
     /// A leader transfers leadership to a voter with a higher priority that has been healthy for ten election
     /// timeouts. The default priority is 0.
     #[command(after_help = "Examples:\n  \
-            conveyor-raft members update 2 --address 10.0.0.12:50052 \
+            {program} members update 2 --address 10.0.0.12:50052 \
             --endpoint https://10.0.0.1:50051 --certs certs\n  \
-            conveyor-raft members update 2 --priority 10 \
+            {program} members update 2 --priority 10 \
             --endpoint https://10.0.0.1:50051 --certs certs")]
     Update(MembersUpdateArgs),
     /// Skip a committed command that no program can apply. This may undo an acknowledged command.
@@ -149,7 +148,7 @@ enum MembersCommand {
     ///
     /// It is the last resort. If another version of the program can apply the entry, start the nodes with that one.
     #[command(after_help = "Example:\n  \
-            conveyor-raft members skip 4711 --endpoint https://10.0.0.1:50051 --certs certs")]
+            {program} members skip 4711 --endpoint https://10.0.0.1:50051 --certs certs")]
     Skip {
         /// Index of the entry
         entry: u64,
@@ -399,9 +398,8 @@ fn loopback_advice(view: &MembershipResponse) -> Option<String> {
     is_loopback(address).then(|| {
         format!(
             "the only member, node {node_id}, has the loopback address {address}. Unless the new node can dial that, \
-             restart node {node_id} with [peers] advertise = \"HOST:PORT\" and run `{} members update \
-             {node_id} --address HOST:PORT`",
-            own_command()
+             restart node {node_id} with [peers] advertise = \"HOST:PORT\" and run `members update \
+             {node_id} --address HOST:PORT`"
         )
     })
 }

@@ -196,7 +196,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let is_upgrade = self.core.configurations().iter().any(|(at, _)| *at == index);
         match skip_if.filter(|_| !is_upgrade) {
             Some(condition) => format!(
-                "{reason}{remedy}. {condition}, `conveyor-raft members skip {index}` \
+                "{reason}{remedy}. {condition}, `members skip {index}` \
                  (`RaftNode::skip_entry`) discards it, which may undo an acknowledged command"
             ),
             None => format!("{reason}{remedy}"),

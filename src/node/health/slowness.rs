@@ -204,7 +204,7 @@ fn report(core: &RaftCore, cause: Option<SlowCause>) -> Option<String> {
     } else if core.hands_over_when_slow() {
         ". As `node.hand_over_when_slow` is on, it gives the lead to a faster voter, at most once in ten minutes"
     } else {
-        ". While it leads, it holds up all commands: run `conveyor-raft leave`, or turn on \
+        ". While it leads, it holds up all commands: run `leave`, or turn on \
          `node.hand_over_when_slow` (`NodeBuilder::hand_over_when_slow`)"
     };
     let text = cause.map(|cause| format!("this node is slow: {cause}{leadership}"));

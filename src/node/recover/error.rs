@@ -17,7 +17,7 @@ pub enum RecoverError {
     #[error(
         "{} is damaged at offset {}: {}; entry {} and those after it cannot be read. Nothing was \
          changed. Recover from another member's directory if there is one. Otherwise copy this one, repair \
-         the copy with `conveyor-raft wal repair` and recover from it: the entries after the damage are \
+         the copy with `wal repair` and recover from it: the entries after the damage are \
          lost then",
         .0.file, .0.offset, .0.what, .0.first
     )]
@@ -34,9 +34,9 @@ pub enum RecoverError {
     /// The new cluster has the ID of the old one.
     #[error(
         "the new cluster has the ID of the old one, {0}, so that old members could connect to it. With separate CAs, \
-         make new certificates with `conveyor-raft certs init`. With a secret or a company's certificates, the name \
+         make new certificates with `certs init`. With a secret or a company's certificates, the name \
          decides the ID: change `[peers] cluster` and drop any `cluster_id` in the settings that --config names, or \
-         run `conveyor-raft certs add --cluster NEW-NAME --secret-file FILE --node ID` for --certs"
+         run `certs add --cluster NEW-NAME --secret-file FILE --node ID` for --certs"
     )]
     SameCluster(ClusterId),
     /// Node IDs start at 1.

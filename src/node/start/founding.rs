@@ -92,7 +92,7 @@ fn cure(files: &impl Files, node: NodeId, evidence: &str) -> String {
     format!(
         "node {node} belongs to a cluster that this data directory is no part of ({evidence}), so it takes no \
          commands; nothing was deleted. Restore its old directory, or move {} aside, start the node with `join = true` \
-         and the members in `list` instead of `single` (`Cluster::joining`), and run `conveyor-raft members replace \
+         and the members in `list` instead of `single` (`Cluster::joining`), and run `members replace \
          {node}` at a member. To give up that cluster instead, stop its members and delete the file {STRAY} here",
         files.place()
     )

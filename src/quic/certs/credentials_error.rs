@@ -11,7 +11,7 @@ use crate::quic::identity::IdentityError;
 pub enum CredentialsError {
     /// A file cannot be read.
     #[error(
-        "cannot read {}: {source}; `conveyor-raft certs init` makes one, or `certs add` from a secret",
+        "cannot read {}: {source}; `certs init` makes one, or `certs add` from a secret",
         path.display()
     )]
     Read {

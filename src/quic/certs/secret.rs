@@ -53,16 +53,16 @@ impl IssueTime {
 #[non_exhaustive]
 pub enum SecretError {
     /// The text is empty.
-    #[error("the secret is empty; generate one with `conveyor-raft certs secret`")]
+    #[error("the secret is empty; generate one with `certs secret`")]
     Empty,
     /// The secret at this position, counted from 1, was not generated or was copied wrongly.
-    #[error("secret number {0} is incomplete or not from `conveyor-raft certs secret`; passphrases are not accepted")]
+    #[error("secret number {0} is incomplete or not from `certs secret`; passphrases are not accepted")]
     Malformed(usize),
     /// A secret was given in place of the name of its file.
     #[error("expected the name of a file, got a secret")]
     NotAPath,
     /// The file cannot be read.
-    #[error("cannot read {}: {source}; `conveyor-raft certs secret --out FILE` makes one", path.display())]
+    #[error("cannot read {}: {source}; `certs secret --out FILE` makes one", path.display())]
     Read {
         /// The file.
         path: std::path::PathBuf,

@@ -36,7 +36,7 @@ const FILE_VARIABLE: &str = "CONVEYOR_RAFT_CONFIG";
 /// certificates.
 #[derive(Debug, Default, Args)]
 #[command(after_help = "Settings for node 1 of three, with certificates from `certs init`:\n\n  \
-[node]\n  id = 1\n  data_dir = \"/var/lib/conveyor-raft/data\"\n\n  \
+[node]\n  id = 1\n  data_dir = \"/var/lib/shop/data\"\n\n  \
 [peers]\n  listen = \"0.0.0.0:50052\"\n  advertise = \"10.0.0.1:50052\"\n  \
 list = [{ id = 2, addr = \"10.0.0.2:50052\" }, { id = 3, addr = \"10.0.0.3:50052\" }]\n  \
 ca = \"certs/peer-ca.pem\"\n  crl = \"certs/peer-ca.crl\"\n  \

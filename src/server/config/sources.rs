@@ -14,7 +14,6 @@ use super::{address, aliases, kubernetes};
 use crate::backup::restored_directory;
 use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
-use crate::server::own_command::own_command;
 use crate::text::read_text;
 use crate::wal::META_FILE;
 
@@ -83,10 +82,7 @@ pub(super) fn load(
     }
 
     if file.is_none() && settings.table.is_empty() {
-        return Err(Failure::new(format!(
-            "no settings: name a file with --config; `{} help serve` shows an example",
-            own_command()
-        )));
+        return Err(Failure::new("no settings: name a file with --config; `help serve` shows an example"));
     }
 
     let (mut config, origins) = parse(settings, secret, &source, file.and_then(Path::parent))?;

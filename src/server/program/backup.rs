@@ -23,7 +23,7 @@ const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 ///
 /// Needs no cluster. The exit code is 0 only if this program can restore the file with all its values.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  conveyor-raft backup verify nightly-1.snapshot")]
+#[command(after_help = "Example:\n  {program} backup verify nightly-1.snapshot")]
 pub(crate) struct FileArgs {
     /// Backup file
     file: PathBuf,
@@ -44,9 +44,9 @@ pub(crate) struct FileArgs {
 /// anything is written, and nothing is overwritten.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft backup restore nightly-1.snapshot --config node.toml\n  \
-        conveyor-raft backup restore nightly-1.snapshot \\\n    \
-        --data-dir /var/lib/conveyor-raft/data-2 --certs new-certs --node 1 \\\n    \
+        {program} backup restore nightly-1.snapshot --config node.toml\n  \
+        {program} backup restore nightly-1.snapshot \\\n    \
+        --data-dir /var/lib/shop/data-2 --certs new-certs --node 1 \\\n    \
         --address 10.0.0.1:50052 --client-endpoint https://10.0.0.1:50051\n\
         All steps: docs/backups.md")]
 pub(crate) struct RestoreArgs {

@@ -25,7 +25,7 @@ enum ConfigCommand {
     /// Takes the flags and variables of `serve`, validates every value, reads the certificates and looks at the
     /// directories and addresses, but starts and changes nothing. Run it on the node's machine, as the node's user. The
     /// exit code is 1 if `serve` would refuse the settings.
-    #[command(after_help = "Example:\n  conveyor-raft config check --config /etc/conveyor-raft.toml")]
+    #[command(after_help = "Example:\n  {program} config check --config /etc/shop.toml")]
     Check {
         #[command(flatten)]
         settings: ServeArgs,

@@ -18,6 +18,14 @@ pub(crate) struct LogArgs {
     pub(crate) log: Option<String>,
 }
 
+/// Puts `name` in place of `{program}` in the examples of a command, and of all below it.
+pub(crate) fn with_name_in_examples(mut command: clap::Command, name: &str) -> clap::Command {
+    if let Some(text) = command.get_after_help().map(ToString::to_string) {
+        command = command.after_help(text.replace("{program}", name));
+    }
+    command.mut_subcommands(|subcommand| with_name_in_examples(subcommand, name))
+}
+
 /// Runs the command that was parsed from `matches` on a runtime of its own, and prints its error.
 pub(crate) fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
     let _flush = logging::FlushOnDrop;

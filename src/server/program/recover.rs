@@ -30,10 +30,10 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
 #[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]).multiple(false))]
 #[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft recover /var/lib/conveyor-raft/data --dry-run\n  \
-        conveyor-raft recover /var/lib/conveyor-raft/data --config node.toml\n  \
-        conveyor-raft recover /var/lib/conveyor-raft/data \\\n    \
-        --into /var/lib/conveyor-raft/data-2 --certs new-certs\n\
+        {program} recover /var/lib/shop/data --dry-run\n  \
+        {program} recover /var/lib/shop/data --config node.toml\n  \
+        {program} recover /var/lib/shop/data \\\n    \
+        --into /var/lib/shop/data-2 --certs new-certs\n\
         All steps: docs/recovery.md")]
 pub(crate) struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it

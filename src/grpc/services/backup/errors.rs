@@ -99,7 +99,7 @@ pub(super) fn no_state() -> Status {
 pub(super) fn unconfirmed(why: &str) -> Status {
     ErrorBuilder::new(Code::Unavailable, "Unconfirmed").for_now().status(format!(
         "this node cannot confirm that it has every acknowledged command ({why}); make the backup at another node, \
-         or save what this one has with `conveyor-raft backup create {}NAME`",
+         or save what this one has with `backup create {}NAME`",
         BackupId::UNCONFIRMED
     ))
 }

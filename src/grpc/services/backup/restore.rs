@@ -64,14 +64,12 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !blank {
             return Err(refused(
                 "this node belongs to a cluster and keeps its state; restore on a node that waits with an empty \
-                 directory and certificates of a new cluster, or offline with `conveyor-raft backup restore`",
+                 directory and certificates of a new cluster, or offline with `backup restore`",
             ));
         }
 
-        let waiting = self
-            .waiting
-            .clone()
-            .ok_or_else(|| refused("this program restores offline only; use `conveyor-raft backup restore`"))?;
+        let waiting =
+            self.waiting.clone().ok_or_else(|| refused("this program restores offline only; use `backup restore`"))?;
         let only = self.founding.clone().try_acquire_owned().ok().filter(|_| self.restored.borrow().is_none());
         Ok(Target {
             only: only.ok_or_else(|| {
