@@ -28,6 +28,7 @@ mod query;
 mod router_help;
 mod serde_command;
 mod shared;
+mod signals;
 mod snapshot;
 mod split;
 mod status;

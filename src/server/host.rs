@@ -38,8 +38,8 @@ pub(crate) struct Host {
     pub(crate) task_stop_timeout: Duration,
     pub(super) node_options: Vec<Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>>,
     pub(super) file: Option<PathBuf>,
-    /// The node takes its settings from `file` alone.
-    is_isolated: bool,
+    /// The node is one of `dev` or of a test, and takes its settings from `file` alone.
+    pub(super) is_isolated: bool,
     pub(super) sections: Vec<Section>,
     pub(super) label: Option<String>,
     pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,

@@ -22,7 +22,7 @@ use crate::node::untyped::replica::AnyReplica;
 use crate::node::{AnyNode, NodeBuilder};
 use crate::quic::Credentials;
 use crate::quic::company::StatedName;
-use crate::wal::{LogIdentity, check_directory};
+use crate::wal::{LogIdentity, LogOptions, check_directory};
 
 /// Closing waits for the disk and the state machine, for this long at most.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,6 +103,9 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     let mut node = changes.fold(NodeBuilder { options: node }, |builder, change| change(builder)).options;
     // After the host's changes, which may replace all options of the log.
     node.log.distrust_page_cache |= config.wal.distrust_page_cache;
+    if host.is_isolated && config.wal.segment_bytes.is_none() && !node.large_commands {
+        shrink_segments(&mut node.log);
+    }
     node.is_start_logged = true;
     node.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
     let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
@@ -147,6 +150,14 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
         "node is up"
     );
     Ok((node, edge))
+}
+
+/// Gives a trial the smallest files, unless the host has chosen a size or needs a larger one.
+fn shrink_segments(log: &mut LogOptions) {
+    let small = LogOptions { segment_bytes: 8 << 20, ..log.clone() };
+    if log.segment_bytes == LogOptions::default().segment_bytes && small.validate().is_ok() {
+        *log = small;
+    }
 }
 
 /// Lets the store of a closed node be opened again, although the host may still have handles of that node.

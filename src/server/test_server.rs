@@ -57,7 +57,8 @@ pub struct TestServer<S> {
     server: Server<S>,
     endpoint: String,
     ca: ClusterCa,
-    _dir: TempDir,
+    settings: Table,
+    dir: TempDir,
 }
 
 impl<S: StateMachine> TestServer<S> {
@@ -70,8 +71,8 @@ impl<S: StateMachine> TestServer<S> {
     }
 
     /// As [`start`](Self::start), with further `settings` in TOML, such as `"[shop]\ncurrency = 'EUR'"` for a section
-    /// of your own. They may also have keys of the node, and relative paths start at the temporary directory. For
-    /// example, `wal.segment_bytes = '8 MiB'` saves room there, since the log otherwise has files of 64 MiB.
+    /// of your own. They may also have keys of the node, and relative paths start at the temporary directory. The
+    /// log has files of 8 MiB, unless you set another size or `large_commands`.
     ///
     /// # Panics
     /// As `start`.
@@ -82,28 +83,51 @@ impl<S: StateMachine> TestServer<S> {
         }
     }
 
-    async fn try_start(mut builder: ServerBuilder<S>, settings: &str) -> Result<Self, Failure> {
+    async fn try_start(builder: ServerBuilder<S>, settings: &str) -> Result<Self, Failure> {
         let settings = with_defaults(parse_toml(settings).context("the settings")?);
         let dir = tempfile::Builder::new().prefix("test-server-").permissions(Permissions::from_mode(0o700)).tempdir();
         let dir = dir.context("cannot make a temporary directory")?;
         let secret = Secret::generate()?;
         secret.save(dir.path().join("secret"))?;
-        let file = dir.path().join("node.toml");
-        fs::write(&file, settings.to_string()).context(file.display())?;
         let cluster = settings["peers"].get("cluster").and_then(Value::as_str).unwrap_or(CLUSTER);
         let ca = ClusterCa::from_secret(&secret, cluster)?;
 
-        builder.host.isolate(file);
-        let mut this = Self { server: builder.start().await?, endpoint: String::new(), ca, _dir: dir };
-        let node = this.server.node().await?;
+        let server = start_in(&dir, &settings, builder).await?;
+        let mut this = Self { server, endpoint: String::new(), ca, settings, dir };
+        this.wait_until_leading().await?;
+        Ok(this)
+    }
+
+    /// Stops the server, and starts `builder` on its data and at its endpoint, so that its clients keep working.
+    ///
+    /// # Panics
+    /// As [`start`](Self::start).
+    pub async fn restart(&mut self, builder: ServerBuilder<S>) {
+        // A server that has failed can be started again too.
+        let _ = self.server.stop().await;
+        if let (Some(listen), Some((_, address))) =
+            (self.settings["edge"].get_mut("listen"), self.endpoint.split_once("://"))
+            && listen.as_str().is_some_and(|listen| listen.ends_with(":0"))
+        {
+            *listen = address.into();
+        }
+
+        let restarted = async {
+            self.server = start_in(&self.dir, &self.settings, builder).await?;
+            self.wait_until_leading().await
+        };
+        restarted.await.unwrap_or_else(|failure| panic!("the server does not start again: {failure}"));
+    }
+
+    async fn wait_until_leading(&mut self) -> Result<(), Failure> {
+        let node = self.server.node().await?;
         let leading = tokio::time::timeout(TIMEOUT, node.wait_until_leading()).await;
         if leading.context("its node does not lead")?.is_err() {
             // A task that fails at once has stopped the node, and the server has its error.
-            this.server.wait().await?;
+            self.server.wait().await?;
         }
-
-        this.endpoint = node.status().leader.endpoint;
-        Ok(this)
+        self.endpoint = node.status().leader.endpoint;
+        Ok(())
     }
 
     /// A new client with this role, whose certificate has the name `test`. For your own state machine, turn it into a
@@ -146,6 +170,17 @@ impl<S: StateMachine> TestServer<S> {
     pub fn server(&self) -> &Server<S> {
         &self.server
     }
+}
+
+async fn start_in<S: StateMachine>(
+    dir: &TempDir,
+    settings: &Table,
+    mut builder: ServerBuilder<S>,
+) -> Result<Server<S>, Failure> {
+    let file = dir.path().join("node.toml");
+    fs::write(&file, settings.to_string()).context(file.display())?;
+    builder.host.isolate(file);
+    Ok(builder.start().await?)
 }
 
 /// Adds the keys that a node of its own needs, unless the test has set them.

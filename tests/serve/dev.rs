@@ -100,9 +100,12 @@ impl Shop {
 
     /// Starts `dev`, and returns once it has printed `last_words`, with its output.
     fn start(&self, args: &str, last_words: &str) -> (Process, String) {
+        self.start_command(self.command(args), last_words)
+    }
+
+    fn start_command(&self, mut command: Command, last_words: &str) -> (Process, String) {
         let file = self.path("printed");
         let printed = File::create(&file).expect("a file");
-        let mut command = self.command(args);
         command.stdout(printed.try_clone().expect("a file")).stderr(printed);
         let mut dev = Process(command.spawn().expect("it starts"));
 
@@ -149,6 +152,15 @@ fn pids(report: &Value) -> Vec<u64> {
 
 fn command_of<'a>(report: &'a Value, name: &str) -> &'a str {
     report["commands"][name].as_str().expect(name)
+}
+
+/// The size of the files in a directory and below it.
+pub(crate) fn mebibytes(dir: &Path) -> u64 {
+    fn bytes(path: &Path) -> u64 {
+        let below = fs::read_dir(path).into_iter().flatten().flatten();
+        below.map(|entry| bytes(&entry.path())).sum::<u64>() + path.metadata().map_or(0, |file| file.len())
+    }
+    bytes(dir) >> 20
 }
 
 fn mode(path: &Path) -> u32 {
@@ -325,6 +337,57 @@ fn a_required_section_fails_with_the_files_kept_until_a_variable_or_a_file_has_i
     assert_eq!(mode(temporary), 0o700);
     assert_eq!(dev.end_by(Signal::INT), Some(0));
     assert!(!temporary.exists() && !pids(&report).into_iter().any(is_running));
+}
+
+#[test]
+fn a_trial_is_small_and_ends_with_its_terminal_unless_that_signal_is_ignored() {
+    run_if_host(map);
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    // The tests themselves may run under `nohup`, so `env` sets what the signal does.
+    let start = |hangup: &str| {
+        let dev = shop.command("dev --nodes 1 -o json");
+        let mut command = Command::new("env");
+        command.arg(hangup).arg(dev.get_program()).args(dev.get_args()).env("TMPDIR", shop.dir.path());
+        let (dev, text) = shop.start_command(command, "\"commands\"");
+        let report = serde_json::from_str::<Value>(&text[text.find('{').expect("a report")..]).expect("JSON");
+        (dev, PathBuf::from(report["dir"].as_str().expect("a path")), report)
+    };
+
+    let (dev, dir, report) = start("--default-signal=HUP");
+    assert!(mebibytes(&dir) <= 40);
+    assert_eq!(dev.end_by(Signal::HUP), Some(0));
+    assert!(!dir.exists() && !pids(&report).into_iter().any(is_running));
+
+    let (dev, dir, report) = start("--ignore-signal=HUP");
+    kill_process(Pid::from_child(&dev.0), Signal::HUP).expect("a signal");
+    shop.paste(&command_of(&report, "write").replace("COMMAND", r#"["colour","red"]"#));
+    assert_eq!(dev.end_by(Signal::TERM), Some(0));
+    assert!(!dir.exists());
+}
+
+#[test]
+fn only_a_new_directory_gets_other_ports_if_one_is_taken() {
+    // The first process of node 2 takes its own port before it listens, as another process might.
+    let is_second_node = host_arguments().is_some_and(|args| args.ends_with(&["--node".into(), "2".into()]));
+    let _taken = (is_second_node && File::create_new("taken").is_ok()).then(|| {
+        let settings = fs::read_to_string("demo/node-2.toml").expect("settings");
+        let (_, rest) = settings.split_once("[edge]\nlisten = \"").expect("an address");
+        std::net::TcpListener::bind(rest.split('"').next().expect("an address"))
+    });
+    run_if_host(map);
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+
+    let (dev, _) = shop.start_with_json("dev --dir demo --nodes 2");
+    assert!(fs::read_to_string(shop.path("demo/node-2.log")).expect("a log").contains("in use"));
+    let written = shop.run(r#"propose ["colour","red"] --config demo/client.toml --timeout 60"#);
+    assert!(written.status.success(), "{written:?}");
+    assert_eq!(dev.end_by(Signal::INT), Some(0));
+
+    fs::remove_file(shop.path("taken")).expect("removed");
+    assert!(shop.refusal("dev --dir demo").contains("in use"));
+    assert!(shop.path("demo/node-1").exists());
 }
 
 #[test]

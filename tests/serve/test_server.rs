@@ -105,6 +105,24 @@ async fn tasks_run_and_end_and_their_failure_reaches_the_test() -> Outcome {
 }
 
 #[tokio::test]
+async fn a_server_starts_again_on_its_data_and_keeps_its_clients() -> Outcome {
+    let _guard = waiting_guard();
+    let mut server = TestServer::start(shop()).await;
+    let client = StockClient::from(server.client(Role::Writer));
+    assert_eq!(client.propose_once(&add("nails", 5)).await?, 5);
+
+    server.restart(shop()).await;
+    assert_eq!(client.query("nails", Linearizable).await?.1, Some(5));
+    assert_eq!(client.propose_once(&add("nails", 1)).await?, 6);
+
+    server.server().stop().await?;
+    // A host's own large commands need larger files than a trial has otherwise.
+    server.restart(shop().node_options(|node| node.large_commands(true))).await;
+    assert_eq!(client.query("nails", Linearizable).await?.1, Some(6));
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_router_serves_too() -> Outcome {
     let _guard = waiting_guard();
     let server = TestServer::start(ServerBuilder::router()).await;
@@ -157,5 +175,6 @@ async fn only_variables_of_the_hosts_sections_apply_and_no_file_is_left() -> Out
     let made: Vec<_> = std::fs::read_dir(std::env::temp_dir())?.collect::<Result<_, _>>()?;
     assert_eq!(made.len(), 1, "{made:?}");
     assert_eq!(made[0].metadata()?.permissions().mode() & 0o777, 0o700);
+    assert!(crate::dev::mebibytes(&made[0].path()) <= 40);
     Ok(())
 }

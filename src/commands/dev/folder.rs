@@ -1,14 +1,13 @@
 //! The directory of a trial cluster: its secret, the settings of its nodes, and what a client needs.
 
-use std::fs::{self, File, Permissions};
-use std::io::Write;
+use std::fs::{self, Permissions};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::ports::{Ports, free_ports};
+use crate::commands::ports::free_ports;
 use crate::grpc::{EdgeFiles, EdgeIdentity};
 use crate::quic::certs::ClusterCa;
 use crate::quic::{ClientRole, Secret};
@@ -30,7 +29,12 @@ pub(super) struct Folder {
     /// The path is absolute, since it is printed in commands for other shells.
     path: PathBuf,
     nodes: u64,
+    /// The ports, if this process has chosen them.
+    new_ports: Vec<Ports>,
 }
+
+/// The ports of a node for its peers and for its clients.
+type Ports = [u16; 2];
 
 /// The file by which `dev` knows a directory of its own.
 #[derive(Serialize, Deserialize)]
@@ -51,7 +55,7 @@ impl Folder {
         let path = std::path::absolute(dir).context(format!("cannot use {dir:?}"))?;
         let mark_file = path.join(MARK);
         if !mark_file.exists() {
-            let folder = Self { path, nodes: nodes.unwrap_or(DEFAULT_NODES) };
+            let mut folder = Self { path, nodes: nodes.unwrap_or(DEFAULT_NODES), new_ports: Vec::new() };
             folder.make_empty()?;
             folder.fill(program)?;
             return Ok(folder);
@@ -73,7 +77,7 @@ impl Folder {
                 mark.nodes
             )));
         }
-        Ok(Self { path, nodes: mark.nodes })
+        Ok(Self { path, nodes: mark.nodes, new_ports: Vec::new() })
     }
 
     fn make_empty(&self) -> Result<(), Failure> {
@@ -88,24 +92,41 @@ impl Folder {
         fs::set_permissions(&self.path, Permissions::from_mode(MODE)).context(what)
     }
 
-    fn fill(&self, program: &str) -> Result<(), Failure> {
-        let ports = free_ports(self.nodes)?;
+    fn fill(&mut self, program: &str) -> Result<(), Failure> {
         // A backup can be restored only into a cluster with another name.
         let cluster = format!("dev-{:08x}", getrandom::u32().context("cannot choose a name for the cluster")?);
         let secret = Secret::generate()?;
         secret.save(self.path.join(SECRET))?;
         ClusterCa::from_secret(&secret, &cluster)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
-
-        for (id, own) in (1..).zip(&ports) {
-            write_new(&settings(&self.path, id), &node_settings(&cluster, id, *own, &ports))?;
-        }
-        let endpoints = Vec::from_iter(ports.iter().map(|node| format!("https://127.0.0.1:{}", node.clients)));
-        let client = format!("endpoints = {endpoints:?}\nca = {CA:?}\ncert = {CERT:?}\nkey = {KEY:?}\n");
-        write_new(&self.client_settings(), &client)?;
+        self.write_settings(&cluster)?;
 
         // The mark comes last, so that a directory which lacks a file is not continued.
         let mark = Mark { program: program.to_owned(), nodes: self.nodes };
-        write_new(&self.path.join(MARK), &toml::to_string(&mark)?)
+        write(&self.path.join(MARK), &toml::to_string(&mark)?)
+    }
+
+    fn write_settings(&mut self, cluster: &str) -> Result<(), Failure> {
+        self.new_ports = free_ports(self.nodes)?;
+        let ports = &self.new_ports;
+        for (id, own) in (1..).zip(ports) {
+            write(&settings(&self.path, id), &node_settings(cluster, id, *own, ports))?;
+        }
+        let endpoints = Vec::from_iter(ports.iter().map(|[_, clients, ..]| format!("https://127.0.0.1:{clients}")));
+        let client = format!("endpoints = {endpoints:?}\nca = {CA:?}\ncert = {CERT:?}\nkey = {KEY:?}\n");
+        write(&self.client_settings(), &client)
+    }
+
+    /// None in a directory that is continued, whose nodes know each other by their ports.
+    pub(super) fn new_ports(&self) -> &[u16] {
+        self.new_ports.as_flattened()
+    }
+
+    /// Starts a new directory over. The logs of its nodes may have the old ports, and nothing of value yet.
+    pub(super) fn choose_other_ports(&mut self) -> Result<(), Failure> {
+        for data in self.ids().map(|id| self.path.join(format!("node-{id}"))).filter(|data| data.exists()) {
+            fs::remove_dir_all(&data).context(format!("cannot remove {}", data.display()))?;
+        }
+        self.write_settings(&self.setting(1, "peers", "cluster")?.unwrap_or_default())
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -134,18 +155,23 @@ impl Folder {
         Ok(EdgeIdentity::load(&EdgeFiles { ca, cert, key, crl: None })?)
     }
 
-    /// Where a node takes clients, by its settings as they are now. The server's own reader is of no use here, since
-    /// it hands the host its sections, which happens only once in a process.
-    pub(super) fn endpoint(&self, node: u64) -> Result<String, Failure> {
+    /// A text in the settings of a node as they are now. The server's own reader is of no use here, since it hands the
+    /// host its sections, which happens only once in a process.
+    fn setting(&self, node: u64, section: &str, key: &str) -> Result<Option<String>, Failure> {
         let file = settings(&self.path, node);
         let settings: toml::Table = parse_toml(&read_text(&file)?).context(file.display())?;
-        let edge = |key| settings.get("edge")?.get(key)?.as_str();
-        let listen = edge("listen").ok_or_else(|| Failure::new(format!("{} lacks [edge] listen", file.display())))?;
+        Ok(settings.get(section).and_then(|keys| Some(keys.get(key)?.as_str()?.to_owned())))
+    }
 
+    /// Where a node takes clients.
+    pub(super) fn endpoint(&self, node: u64) -> Result<String, Failure> {
+        let lacking = || Failure::new(format!("{} lacks [edge] listen", settings(&self.path, node).display()));
+        let listen = self.setting(node, "edge", "listen")?.ok_or_else(lacking)?;
         if let Some(socket) = listen.strip_prefix("unix:") {
             return Ok(format!("unix:{}", self.path.join(socket).display()));
         }
-        let scheme = if edge("plaintext") == Some("loopback") { "http" } else { "https" };
+        let is_plain = self.setting(node, "edge", "plaintext")?.is_some_and(|plaintext| plaintext == "loopback");
+        let scheme = if is_plain { "http" } else { "https" };
         Ok(match listen.rsplit_once(':') {
             Some(("0.0.0.0", port)) => format!("{scheme}://127.0.0.1:{port}"),
             Some(("[::]", port)) => format!("{scheme}://[::1]:{port}"),
@@ -154,8 +180,8 @@ impl Folder {
     }
 }
 
-fn node_settings(cluster: &str, id: u64, Ports { peers, clients }: Ports, all: &[Ports]) -> String {
-    let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node.peers));
+fn node_settings(cluster: &str, id: u64, [peers, clients]: Ports, all: &[Ports]) -> String {
+    let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node[0]));
     let members = match all {
         [_] => "single = true".to_owned(),
         _ => format!("list = [\n{}]", String::from_iter(list)),
@@ -169,9 +195,8 @@ fn node_settings(cluster: &str, id: u64, Ports { peers, clients }: Ports, all: &
     )
 }
 
-fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
-    let written = File::create_new(path).and_then(|mut file| file.write_all(text.as_bytes()));
-    written.context(format!("cannot write {}", path.display()))
+fn write(path: &Path, text: &str) -> Result<(), Failure> {
+    fs::write(path, text).context(format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

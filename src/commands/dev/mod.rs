@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use clap::Args;
 use tempfile::TempDir;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::folder::Folder;
 use self::lock::Lock;
@@ -21,7 +20,9 @@ use self::nodes::Nodes;
 use self::report::Report;
 use super::invocation::{Invocation, quoted};
 use super::output::{self, FormatArgs, note, say};
+use super::ports;
 use super::shared::Program;
+use super::signals::Signals;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{Host, ServeArgs, serve};
 
@@ -78,7 +79,7 @@ pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, progr
     let lock = Lock::take(folder.path()).await?;
 
     let variables = host.section_variables();
-    let trial = Trial { folder: &folder, program, variables, is_temporary: temporary.is_some() };
+    let mut trial = Trial { folder, program, variables, is_temporary: temporary.is_some() };
     let mut nodes = Nodes::default();
     let ran = tokio::select! {
         Err(failure) = trial.run(&mut nodes, filter.as_deref(), args.format.json()) => Err(failure),
@@ -116,7 +117,7 @@ fn temporary_directory(invocation: &Invocation) -> Result<TempDir, Failure> {
 
 /// A directory, and the program that runs in it.
 struct Trial<'a> {
-    folder: &'a Folder,
+    folder: Folder,
     program: &'a Program,
     /// The variables that are set for the host's sections.
     variables: Vec<String>,
@@ -125,13 +126,19 @@ struct Trial<'a> {
 
 impl Trial<'_> {
     /// Returns only if the cluster cannot start.
-    async fn run(&self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<Infallible, Failure> {
-        for id in self.folder.ids() {
-            nodes.start(self.program.invocation.again()?, self.folder, id, filter).await?;
-        }
-        let leader = nodes.wait_until_serving(&self.folder.operator()?).await?;
+    async fn run(&mut self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<Infallible, Failure> {
+        let mut retries = 0..ports::RETRIES;
+        let leader = loop {
+            match self.start(nodes, filter).await {
+                Err(failure) if ports::is_at_port(&failure, self.folder.new_ports()) && retries.next().is_some() => {
+                    *nodes = Nodes::default();
+                    self.folder.choose_other_ports()?;
+                }
+                started => break started?,
+            }
+        };
 
-        let report = Report::new(self.folder, nodes, leader, self.program, &self.variables);
+        let report = Report::new(&self.folder, nodes, leader, self.program, &self.variables);
         if json {
             say!("{}", output::json(&report)?);
         } else {
@@ -142,6 +149,14 @@ impl Trial<'_> {
             let (id, why) = nodes.next_end().await;
             note!("node {id} has ended: {why}\n{}:\n  {} --node {id}", report.restart_heading(), self.command());
         }
+    }
+
+    /// Returns the leader.
+    async fn start(&self, nodes: &mut Nodes, filter: Option<&str>) -> Result<u64, Failure> {
+        for id in self.folder.ids() {
+            nodes.start(self.program.invocation.again()?, &self.folder, id, filter).await?;
+        }
+        nodes.wait_until_serving(&self.folder.operator()?).await
     }
 
     /// The command that continues this directory.
@@ -157,27 +172,5 @@ impl Trial<'_> {
             self.folder.path().display(),
             self.command()
         ))
-    }
-}
-
-/// The signals that end `dev`.
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    fn install() -> Result<Self, Failure> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?,
-            terminate: signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?,
-        })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
     }
 }

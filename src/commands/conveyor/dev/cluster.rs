@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
 
-use super::folder::Folder;
+use super::folder::{Folder, Ports};
 use crate::commands::output::note;
-use crate::commands::ports::Ports;
+use crate::commands::ports;
 use crate::config::{Budgets, Cluster, RaftConfig};
 use crate::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
 use crate::node::{Applied, RaftNode};
@@ -29,15 +29,29 @@ pub(super) struct DevCluster {
 }
 
 impl DevCluster {
-    pub(super) async fn start(folder: &Folder, budgets: Budgets) -> Result<Self, Failure> {
+    pub(super) async fn start(folder: &mut Folder, budgets: Budgets) -> Result<Self, Failure> {
         warn_of_file_system(folder)?;
-        let mut cluster = Self { nodes: Vec::new(), edges: Vec::new() };
+        let mut retries = 0..ports::RETRIES;
+        loop {
+            let mut cluster = Self { nodes: Vec::new(), edges: Vec::new() };
+            let Err(failure) = cluster.start_nodes(folder, budgets).await else {
+                return Ok(cluster);
+            };
+            cluster.shutdown().await;
+            if !ports::is_at_port(&failure, &folder.new_ports()) || retries.next().is_none() {
+                return Err(failure);
+            }
+            folder.choose_other_ports()?;
+        }
+    }
+
+    async fn start_nodes(&mut self, folder: &Folder, budgets: Budgets) -> Result<(), Failure> {
         for (id, ports) in (1..).zip(&folder.ports) {
             let (node, edge) = start_node(folder, id, *ports, budgets).await.context(format!("node {id}"))?;
-            cluster.nodes.push(node);
-            cluster.edges.push(edge);
+            self.nodes.push(node);
+            self.edges.push(edge);
         }
-        Ok(cluster)
+        Ok(())
     }
 
     pub(super) fn nodes(&self) -> &[RaftNode] {
@@ -155,7 +169,7 @@ fn warn_of_file_system(folder: &Folder) -> Result<(), Failure> {
 async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) -> Result<(RaftNode, Edge), Failure> {
     let credentials = folder.credentials(id)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.clients)).await;
-    let listener = listener.context(format!("port {} for clients", ports.clients))?;
+    let listener = listener.context(format!("cannot listen on 127.0.0.1:{}", ports.clients))?;
     let endpoint = format!("http://{}", listener.local_addr()?);
 
     let cluster = match folder.ports.len() {

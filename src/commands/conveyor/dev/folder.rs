@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::ports::{Ports, free_ports};
+use crate::commands::ports::free_ports;
 use crate::quic::certs::ClusterCa;
 use crate::quic::{ClientRole, CredentialFiles, Credentials, Secret};
 use crate::server::failure::{Context, Failure};
@@ -19,7 +19,16 @@ const CLUSTER: &str = "dev";
 pub(super) struct Folder {
     path: PathBuf,
     pub(super) ports: Vec<Ports>,
+    is_new: bool,
     _temporary: Option<tempfile::TempDir>,
+}
+
+/// Loopback ports of a node. They are stored, since the nodes know each other by them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Ports {
+    pub(super) peers: u16,
+    pub(super) clients: u16,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -37,14 +46,29 @@ impl Folder {
                 .tempdir()
                 .context("cannot make a temporary directory")?;
             let ports = create_cluster_dir(temporary.path(), nodes)?;
-            return Ok(Self { path: temporary.path().to_owned(), ports, _temporary: Some(temporary) });
+            return Ok(Self { path: temporary.path().to_owned(), ports, is_new: true, _temporary: Some(temporary) });
         };
-        let ports = match fs::read_to_string(dir.join(DEV_FILE)) {
-            Ok(text) => read_ports(dir, &text, nodes)?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => create_cluster_dir(dir, nodes)?,
+        let (ports, is_new) = match fs::read_to_string(dir.join(DEV_FILE)) {
+            Ok(text) => (read_ports(dir, &text, nodes)?, false),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => (create_cluster_dir(dir, nodes)?, true),
             Err(error) => return Err(error).context(dir.join(DEV_FILE).display()),
         };
-        Ok(Self { path: dir.to_owned(), ports, _temporary: None })
+        Ok(Self { path: dir.to_owned(), ports, is_new, _temporary: None })
+    }
+
+    /// None in a directory that is continued.
+    pub(super) fn new_ports(&self) -> Vec<u16> {
+        self.ports.iter().filter(|_| self.is_new).flat_map(|node| [node.peers, node.clients]).collect()
+    }
+
+    /// Starts a new directory over. The logs of its nodes may have the old ports, and nothing of value yet.
+    pub(super) fn choose_other_ports(&mut self) -> Result<(), Failure> {
+        let nodes = self.ports.len() as u64;
+        for data in (1..=nodes).map(|id| self.data(id)).filter(|data| data.exists()) {
+            fs::remove_dir_all(&data).context(format!("cannot remove {}", data.display()))?;
+        }
+        self.ports = choose_ports(&self.path, nodes)?;
+        Ok(())
     }
 
     pub(super) fn credentials(&self, node: u64) -> Result<Credentials, Failure> {
@@ -91,9 +115,13 @@ fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     // For scripts that give `--certs` to every cluster.
     let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
     ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
+    choose_ports(dir, nodes)
+}
 
-    let file = DevFile { nodes: free_ports(nodes)? };
-    fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(what())?;
+fn choose_ports(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
+    let ports = free_ports(nodes)?.into_iter().map(|[peers, clients]| Ports { peers, clients });
+    let file = DevFile { nodes: ports.collect() };
+    fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(format!("cannot use {}", dir.display()))?;
     Ok(file.nodes)
 }
 

@@ -13,12 +13,12 @@ use cluster::DevCluster;
 use feed::{Feeder, Tally};
 use folder::Folder;
 use report::Report;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::commands::input::{Shape, Source, router_command};
 use crate::commands::output::{self, FormatArgs, note, say};
+use crate::commands::signals::Signals;
 use crate::config::Budgets;
-use crate::server::failure::{Context, Failure};
+use crate::server::failure::Failure;
 
 /// Timeout for elections, and for the slowest node to catch up.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,19 +65,19 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     // An unreadable file should fail before nodes are started.
     let source = args.input.as_deref().map(|path| Source::open(path, Shape::Object)).transpose()?;
     // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
+    let mut signals = Signals::install()?;
 
-    let folder = Folder::open(args.dir.as_deref(), args.nodes)?;
-    let cluster = DevCluster::start(&folder, Budgets::default()).await?;
+    let mut folder = Folder::open(args.dir.as_deref(), args.nodes)?;
+    let cluster = DevCluster::start(&mut folder, Budgets::default()).await?;
 
     let worked = tokio::select! {
         worked = work(&args, &cluster, source) => worked,
-        _ = interrupt.recv() => Err(Failure::new("interrupted")),
+        () = signals.next() => Err(Failure::new("interrupted")),
     };
     if let Ok(report) = &worked
         && !args.exit
     {
-        stay(&args, report, &mut interrupt).await;
+        stay(&args, report, &mut signals).await;
     }
 
     // The nodes must be closed before their directory is removed.
@@ -107,14 +107,14 @@ async fn work(args: &DevArgs, cluster: &DevCluster, source: Option<Source>) -> R
     Ok(report)
 }
 
-async fn stay(args: &DevArgs, report: &Report, interrupt: &mut Signal) {
+async fn stay(args: &DevArgs, report: &Report, signals: &mut Signals) {
     if !args.format.json() {
         if let Err(failure) = report.verdict() {
             note!("error: {failure}");
         }
         say!("The cluster runs until Ctrl-C.");
     }
-    interrupt.recv().await;
+    signals.next().await;
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ fn item(number: u64) -> Item {
 /// Each proposal gets an outcome, even one that is submitted while the log is closing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
-    let folder = Folder::open(None, 3).expect("folder");
-    let cluster = DevCluster::start(&folder, Budgets::default()).await.expect("cluster");
+    let mut folder = Folder::open(None, 3).expect("folder");
+    let cluster = DevCluster::start(&mut folder, Budgets::default()).await.expect("cluster");
     cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let leader = cluster.leader().expect("leader").clone();
 
@@ -61,9 +61,9 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
 /// With a short queue, the leader refuses commands after it has taken them, as it does on a slow machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_the_leader_refuses_are_not_overtaken() {
-    let folder = Folder::open(None, 1).expect("folder");
+    let mut folder = Folder::open(None, 1).expect("folder");
     let budgets = Budgets { queued: 100, ..Budgets::default() };
-    let cluster = DevCluster::start(&folder, budgets).await.expect("cluster");
+    let cluster = DevCluster::start(&mut folder, budgets).await.expect("cluster");
     cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let (send, receive) = mpsc::channel(COMMANDS as usize);
     for number in 1..=COMMANDS {
@@ -73,5 +73,23 @@ async fn commands_that_the_leader_refuses_are_not_overtaken() {
     let tally = Feeder::new(&cluster, ProgressBar::hidden(), false).run(receive).await.expect("fed");
     let counts = (tally.unchanged, tally.rejected.count, tally.applied);
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn only_a_new_directory_gets_other_ports_if_one_is_taken() {
+    let dir = tempfile::tempdir().expect("directory");
+    let mut folder = Folder::open(Some(dir.path()), 2).expect("folder");
+    let first = folder.ports.clone();
+    // If this fails, another test has taken the port.
+    let _taken = std::net::UdpSocket::bind(("127.0.0.1", first[1].peers));
+    let cluster = DevCluster::start(&mut folder, Budgets::default()).await.expect("cluster");
+    cluster.wait_until_ready(TIMEOUT).await.expect("leader");
+    assert_ne!(folder.ports, first);
+
+    let mut continued = Folder::open(Some(dir.path()), 2).expect("folder");
+    let refusal = DevCluster::start(&mut continued, Budgets::default()).await.err().expect("its ports are taken");
+    assert!(refusal.to_string().contains("in use"), "{refusal}");
+    assert_eq!(continued.ports, folder.ports);
     cluster.shutdown().await;
 }
