@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::common;
 use crate::common::processes::{stderr, stdout};
-use crate::support::metrics::until;
+use crate::support::metrics::{get, until};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Map(BTreeMap<String, String>);
@@ -337,6 +337,38 @@ fn a_required_section_fails_with_the_files_kept_until_a_variable_or_a_file_has_i
     assert_eq!(mode(temporary), 0o700);
     assert_eq!(dev.end_by(Signal::INT), Some(0));
     assert!(!temporary.exists() && !pids(&report).into_iter().any(is_running));
+}
+
+#[test]
+fn a_trial_serves_metrics_and_its_printed_command_issues_a_certificate_with_a_role() {
+    run_if_host(map);
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    let (_dev, report) = shop.start_with_json("dev --dir demo --nodes 1");
+
+    let url = report["nodes"][0]["metrics"].as_str().expect("a URL");
+    let port = url.trim_start_matches("http://127.0.0.1:").trim_end_matches("/metrics").parse().expect("a port");
+    until("metrics", || get(port, "GET /metrics").filter(|(_, text)| text.contains("conveyor_raft_")));
+
+    for (role, code) in [("reader", 4), ("writer", 0)] {
+        let issue = command_of(&report, "certificate").replace("NAME --role writer", &format!("{role} --role {role}"));
+        assert!(shop.shell(&issue).output().expect("it starts").status.success(), "{issue}");
+        let own = format!("--cert demo/certs/clients/{role}.pem --key demo/certs/clients/{role}.key");
+        let written = shop.run(&format!(r#"propose ["a","b"] --config demo/client.toml {own} --timeout 60"#));
+        assert_eq!(written.status.code(), Some(code), "{written:?}");
+    }
+}
+
+#[test]
+fn a_host_with_a_recorder_of_its_own_runs_a_trial() {
+    run_if_host(|| {
+        metrics::set_global_recorder(metrics::NoopRecorder).expect("the first recorder");
+        map()
+    });
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    let (dev, _) = shop.start_with_json("dev --nodes 1");
+    assert_eq!(dev.end_by(Signal::INT), Some(0));
 }
 
 #[test]

@@ -33,8 +33,8 @@ pub(super) struct Folder {
     new_ports: Vec<Ports>,
 }
 
-/// The ports of a node for its peers and for its clients.
-type Ports = [u16; 2];
+/// The ports of a node for its peers, its clients and its metrics.
+type Ports = [u16; 3];
 
 /// The file by which `dev` knows a directory of its own.
 #[derive(Serialize, Deserialize)]
@@ -96,7 +96,7 @@ impl Folder {
         // A backup can be restored only into a cluster with another name.
         let cluster = format!("dev-{:08x}", getrandom::u32().context("cannot choose a name for the cluster")?);
         let secret = Secret::generate()?;
-        secret.save(self.path.join(SECRET))?;
+        secret.save(self.secret())?;
         ClusterCa::from_secret(&secret, &cluster)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
         self.write_settings(&cluster)?;
 
@@ -126,7 +126,7 @@ impl Folder {
         for data in self.ids().map(|id| self.path.join(format!("node-{id}"))).filter(|data| data.exists()) {
             fs::remove_dir_all(&data).context(format!("cannot remove {}", data.display()))?;
         }
-        self.write_settings(&self.setting(1, "peers", "cluster")?.unwrap_or_default())
+        self.write_settings(&self.cluster()?)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -139,6 +139,10 @@ impl Folder {
 
     pub(super) fn certs(&self) -> PathBuf {
         self.path.join(CERTS)
+    }
+
+    pub(super) fn secret(&self) -> PathBuf {
+        self.path.join(SECRET)
     }
 
     pub(super) fn client_settings(&self) -> PathBuf {
@@ -163,6 +167,14 @@ impl Folder {
         Ok(settings.get(section).and_then(|keys| Some(keys.get(key)?.as_str()?.to_owned())))
     }
 
+    pub(super) fn cluster(&self) -> Result<String, Failure> {
+        Ok(self.setting(1, "peers", "cluster")?.unwrap_or_default())
+    }
+
+    pub(super) fn metrics(&self, node: u64) -> Result<Option<String>, Failure> {
+        Ok(self.setting(node, "metrics", "listen")?.map(|listen| format!("http://{listen}/metrics")))
+    }
+
     /// Where a node takes clients.
     pub(super) fn endpoint(&self, node: u64) -> Result<String, Failure> {
         let lacking = || Failure::new(format!("{} lacks [edge] listen", settings(&self.path, node).display()));
@@ -180,7 +192,7 @@ impl Folder {
     }
 }
 
-fn node_settings(cluster: &str, id: u64, [peers, clients]: Ports, all: &[Ports]) -> String {
+fn node_settings(cluster: &str, id: u64, [peers, clients, metrics]: Ports, all: &[Ports]) -> String {
     let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node[0]));
     let members = match all {
         [_] => "single = true".to_owned(),
@@ -190,6 +202,7 @@ fn node_settings(cluster: &str, id: u64, [peers, clients]: Ports, all: &[Ports])
         "[node]\nid = {id}\ndata_dir = \"node-{id}\"\n\n\
          [peers]\ncluster = {cluster:?}\nsecret_file = {SECRET:?}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
          [edge]\nlisten = \"127.0.0.1:{clients}\"\n\n\
+         [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\n\
          [backup]\ndir = \"backups-{id}\"\n\n\
          [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
     )

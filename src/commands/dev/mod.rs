@@ -138,7 +138,7 @@ impl Trial<'_> {
             }
         };
 
-        let report = Report::new(&self.folder, nodes, leader, self.program, &self.variables);
+        let report = Report::new(&self.folder, nodes, leader, self.program, &self.variables)?;
         if json {
             say!("{}", output::json(&report)?);
         } else {

@@ -34,6 +34,7 @@ pub(super) struct Nodes(Vec<Node>);
 pub(super) struct Node {
     pub(super) id: u64,
     pub(super) endpoint: String,
+    pub(super) metrics: Option<String>,
     pub(super) log: PathBuf,
     /// The size of the log before this process wrote to it.
     log_start: u64,
@@ -58,6 +59,7 @@ impl Nodes {
             )));
         }
 
+        let metrics = folder.metrics(id)?;
         let log = folder.log(id);
         let output = File::options().create(true).append(true).open(&log).context(log.display())?;
         let log_start = output.metadata()?.len();
@@ -67,7 +69,7 @@ impl Nodes {
         program.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         // Ctrl-C must reach only `dev`, which would otherwise take the end of a node for a failure.
         let process = program.process_group(0).spawn().context(what)?;
-        self.0.push(Node { id, endpoint, log, log_start, process });
+        self.0.push(Node { id, endpoint, metrics, log, log_start, process });
         Ok(())
     }
 

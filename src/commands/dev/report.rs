@@ -7,6 +7,7 @@ use super::nodes::Nodes;
 use crate::commands::invocation::quoted;
 use crate::commands::output::say;
 use crate::commands::shared::Program;
+use crate::server::failure::Failure;
 
 #[derive(Serialize)]
 pub(super) struct Report {
@@ -23,6 +24,7 @@ pub(super) struct Report {
 struct NodeReport {
     id: u64,
     endpoint: String,
+    metrics: Option<String>,
     pid: u32,
     log: String,
 }
@@ -33,15 +35,23 @@ struct Commands {
     write: Option<String>,
     read: Option<String>,
     status: String,
+    certificate: String,
     kill: Option<String>,
     restart: String,
 }
 
 impl Report {
-    pub(super) fn new(folder: &Folder, nodes: &Nodes, leader: u64, program: &Program, variables: &[String]) -> Self {
+    pub(super) fn new(
+        folder: &Folder,
+        nodes: &Nodes,
+        leader: u64,
+        program: &Program,
+        variables: &[String],
+    ) -> Result<Self, Failure> {
         let nodes = Vec::from_iter(nodes.iter().map(|node| NodeReport {
             id: node.id,
             endpoint: node.endpoint.clone(),
+            metrics: node.metrics.clone(),
             pid: node.pid(),
             log: node.log.display().to_string(),
         }));
@@ -54,13 +64,19 @@ impl Report {
             write: program.has_propose().then(|| format!("{shell} propose {cluster} 'COMMAND'")),
             read: program.has_query.then(|| format!("{shell} query {cluster} 'QUERY'")),
             status: format!("{shell} status --all {cluster}"),
+            certificate: format!(
+                "{shell} certs client NAME --role writer --cluster {} --secret-file {} --dir {}",
+                quoted(folder.cluster()?),
+                quoted(folder.secret()),
+                quoted(folder.certs())
+            ),
             kill: nodes.iter().find(|node| node.id == leader).map(|node| format!("kill -9 {}", node.pid)),
             restart: format!("{shell} dev --dir {} --node {leader}", quoted(folder.path())),
         };
 
         let dir = folder.path().display().to_string();
         let client_config = folder.client_settings().display().to_string();
-        Self { dir, client_config, leader, nodes, commands, variables: variables.to_vec() }
+        Ok(Self { dir, client_config, leader, nodes, commands, variables: variables.to_vec() })
     }
 
     pub(super) fn restart_heading(&self) -> String {
@@ -74,6 +90,9 @@ impl Report {
         let Self { dir, client_config, leader, nodes, commands, .. } = self;
         for node in nodes {
             say!("node {} serves at {}{}", node.id, node.endpoint, if node.id == *leader { " and leads" } else { "" });
+            if let Some(metrics) = &node.metrics {
+                say!("  metrics at {metrics}");
+            }
         }
         say!("The settings, data and logs are in {dir}{}.", if is_temporary { " until the end" } else { "" });
         say!("The settings of a client are in {client_config}.");
@@ -82,6 +101,7 @@ impl Report {
             ("Write, with JSON in place of COMMAND", commands.write.as_ref()),
             ("Read, with JSON in place of QUERY", commands.read.as_ref()),
             ("See the status", Some(&commands.status)),
+            ("Issue a client's certificate, as reader, writer or operator", Some(&commands.certificate)),
             ("Kill the leader", commands.kill.as_ref()),
             (self.restart_heading().as_str(), Some(&commands.restart)),
         ] {

@@ -22,8 +22,12 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut hangup = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
     if host.render.is_none() && config.metrics.listen.is_some() {
-        let recorder = metrics::install()?;
-        host.render = Some(Box::new(move || recorder.render()));
+        match metrics::install() {
+            Ok(recorder) => host.render = Some(Box::new(move || recorder.render())),
+            // `dev` has asked for the metrics, and not the host, which may export them with a recorder of its own.
+            Err(failure) if host.is_isolated => tracing::warn!("no metrics are served: {failure}"),
+            Err(failure) => return Err(failure),
+        }
     }
 
     let server = Server::spawn(host, config, &origins)?;
