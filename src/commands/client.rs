@@ -23,6 +23,7 @@ use crate::proto::{
 use crate::server::failure::{Exit, Failure};
 use crate::server::units::Unit;
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long each step may take that looks for the cause of a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,10 +67,9 @@ pub(crate) struct ClientArgs {
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
-    /// Timeout of a call, in seconds or with a unit as in 30s; at most 60 s
-    #[arg(long, value_name = "SECONDS", default_value_t = 5,
-          value_parser = Unit::Seconds.within(1..=60))]
-    timeout: u64,
+    /// Timeout of a call, in seconds or with a unit as in 30s; by default 5 s, at most 60 s
+    #[arg(long, value_name = "SECONDS", value_parser = Unit::Seconds.within(1..=60))]
+    pub(crate) timeout: Option<u64>,
 
     #[command(flatten)]
     format: FormatArgs,
@@ -86,6 +86,8 @@ pub(crate) struct Client {
     /// Where the identity was read, unless it reads its files again by itself.
     pub(crate) files: Option<EdgeFiles>,
     timeout: Duration,
+    /// Whether `--timeout` was given. It then also limits what may take long.
+    pub(crate) has_own_timeout: bool,
     /// Finds and follows the leader.
     pub(crate) cluster: crate::client::Client,
     /// Whether followers forward commands, so that the leader's address is not needed.
@@ -159,13 +161,14 @@ impl Client {
         let identity = settings.identity(files.clone())?;
 
         let endpoints = settings.endpoints;
-        let timeout = Duration::from_secs(args.timeout);
+        let timeout = args.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         Ok(Self {
             cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
             endpoints,
             identity,
             files: files.filter(|_| is_read_once),
             timeout,
+            has_own_timeout: args.timeout.is_some(),
             forward,
             json: args.format.json(),
         })

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args};
+use clap::Args;
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -34,13 +33,9 @@ pub(crate) struct SnapshotArgs {
     client: ClientArgs,
 }
 
-pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), Failure> {
+pub(crate) async fn run(args: SnapshotArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let source = matches.subcommand().and_then(|(_, own)| own.value_source("timeout"));
-    let timeout = match source {
-        Some(ValueSource::DefaultValue) => DEFAULT_TIMEOUT,
-        _ => client.timeout(),
-    };
+    let timeout = if client.has_own_timeout { client.timeout() } else { DEFAULT_TIMEOUT };
 
     let ask = async |node: Channel| {
         let mut request = Request::new(TriggerSnapshotRequest {});

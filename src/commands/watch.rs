@@ -6,8 +6,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args};
+use clap::Args;
 use serde_json::{Value, json};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
@@ -85,11 +84,9 @@ struct Shown {
     is_up_to_date: bool,
 }
 
-pub(crate) async fn run(args: WatchArgs, matches: &ArgMatches, knows_router: bool) -> Result<(), Failure> {
-    let own_matches = matches.subcommand().map(|(_, own)| own);
-    let timeout_source = own_matches.and_then(|own| own.value_source("timeout"));
+pub(crate) async fn run(args: WatchArgs, knows_router: bool) -> Result<(), Failure> {
     // Without a timeout of its own, a script waits for a cluster that is still starting.
-    let is_limited = args.once && timeout_source != Some(ValueSource::DefaultValue);
+    let is_limited = args.once && args.client.timeout.is_some();
     tokio::select! {
         shown = show(args, is_limited, knows_router) => shown,
         _ = tokio::signal::ctrl_c() => Ok(()),

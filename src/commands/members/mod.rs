@@ -1,5 +1,6 @@
 //! `members`.
 
+mod progress;
 mod view;
 
 use std::cell::Cell;
@@ -7,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use progress::{Progress, until_stalled};
 use tokio::task::JoinSet;
 use view::{look, look_again, show, statuses};
 
@@ -113,7 +115,7 @@ enum MembersCommand {
         /// Id of the learner
         node: u64,
 
-        /// Wait until it is a voter, at most --timeout
+        /// Wait until it is a voter: as long as it makes progress, or at most --timeout
         #[arg(long)]
         wait: bool,
 
@@ -199,7 +201,8 @@ struct NewMemberArgs {
     #[arg(long, value_name = "URL")]
     client_endpoint: Option<String>,
 
-    /// Wait until the new node appears, then until it is a voter; at most --timeout for each
+    /// Wait until the new node appears, then until it is a voter. That may take as long as it makes progress, unless
+    /// --timeout limits each wait
     #[arg(long)]
     wait: bool,
 }
@@ -545,12 +548,18 @@ async fn wait_until_it_votes(client: &Client, new: &Member, give_up: Instant) ->
         }
     }
 
-    let waited = tokio::time::timeout_at(give_up.into(), waiting.join_next()).await;
-    if waited.is_ok() {
-        return Ok(());
+    let node = new.node_id;
+    let observe = async || {
+        let leader = find_status(client, None, |status| status.node_id == status.leader_id).await?;
+        let own = find_status(client, None, |status| status.incarnation == new.incarnation).await;
+        Progress::of(node, &leader, own)
+    };
+    tokio::select! {
+        _ = waiting.join_next() => return Ok(()),
+        () = tokio::time::sleep_until(give_up.into()), if client.has_own_timeout => {}
+        () = until_stalled(client.timeout(), observe), if !client.has_own_timeout => {}
     }
 
-    let node = new.node_id;
     let leader = find_status(client, None, |status| status.node_id == status.leader_id).await;
     let cause = leader.and_then(|leader| why_unreached(&leader, node));
     let cause = cause.as_deref().unwrap_or("it becomes a voter once it has stored the leader's log");
