@@ -5,7 +5,8 @@ pub use crate::core::{ChangeError, TransferError};
 use crate::network::ForwardOutcome;
 use crate::proto;
 use crate::state_machine::CommandError;
-use crate::types::{LogIndex, NodeId, Term};
+use crate::types::{Limit, LogIndex, NodeId, Term};
+use crate::wire::{decode_overload, encode_overload};
 
 /// Why a node did not start. Nothing on disk was damaged.
 #[derive(Debug, thiserror::Error)]
@@ -76,10 +77,10 @@ pub enum ProposeError {
     #[error("not the leader{}", leader_text(.0))]
     NotLeader(LeaderHint),
     /// A limit is reached; nothing entered the log. Retry later.
-    #[error("overloaded: {budget} is used up; try again in {retry_after_ms} ms")]
+    #[error("overloaded: {limit}; try again in {retry_after_ms} ms")]
     Overloaded {
         /// The limit.
-        budget: &'static str,
+        limit: Limit,
         /// When to retry, milliseconds.
         retry_after_ms: u64,
     },
@@ -119,62 +120,10 @@ pub enum ProposeError {
     AnswerNotKept,
 }
 
-/// A limit at which a leader refuses proposals. Each has a retry delay of its own: a forwarded refusal carries only the
-/// delay, by which the follower names the limit.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaderLimit {
-    name: &'static str,
-    name_at_follower: &'static str,
-    retry_after_ms: u64,
-}
-
-impl LeaderLimit {
-    pub(crate) const QUEUE: Self = Self::new("the queue of proposals", "the leader's queue of proposals", 20);
-    pub(crate) const UNCOMMITTED: Self =
-        Self::new("the budget for uncommitted entries", "the leader's budget for uncommitted entries", 40);
-    pub(crate) const STALLED_DISK: Self =
-        Self::new("the write queue of a stalled disk", "the write queue of the leader's stalled disk", 60);
-    pub(crate) const SHORTAGE: Self = Self::new(
-        "the supply of open files or memory for the log",
-        "the leader's supply of open files or memory for its log",
-        80,
-    );
-    pub(crate) const DISK: Self = Self::new("the disk", "the leader's disk", 100);
-    pub(crate) const STORE: Self = Self::new(
-        "the disk or another resource of the store",
-        "the disk or another resource of the leader's store",
-        120,
-    );
-    pub(crate) const SESSIONS: Self =
-        Self::new("the room for sessions of clients", "the room for sessions of clients", 1000);
-
-    const fn new(name: &'static str, name_at_follower: &'static str, retry_after_ms: u64) -> Self {
-        Self { name, name_at_follower, retry_after_ms }
-    }
-
-    pub(crate) const fn used_up(self) -> ProposeError {
-        ProposeError::Overloaded { budget: self.name, retry_after_ms: self.retry_after_ms }
-    }
-
-    /// The name of the limit at which the leader refused with this delay.
-    fn of_leader(retry_after_ms: u64) -> &'static str {
-        let all = [
-            Self::QUEUE,
-            Self::UNCOMMITTED,
-            Self::STALLED_DISK,
-            Self::SHORTAGE,
-            Self::DISK,
-            Self::STORE,
-            Self::SESSIONS,
-        ];
-        match all.iter().find(|limit| limit.retry_after_ms == retry_after_ms) {
-            Some(limit) => limit.name_at_follower,
-            // This delay varies, and is always odd.
-            None if retry_after_ms % 2 == 1 => "the time that the leader's state machine has for commands",
-            // Earlier releases have this delay for several limits.
-            None if retry_after_ms == 50 => "the leader's disk or its budget for uncommitted entries",
-            None => "the leader's room for forwarded proposals",
-        }
+impl Limit {
+    /// The refusal of a proposal at this limit.
+    pub(crate) const fn reached(self) -> ProposeError {
+        ProposeError::Overloaded { limit: self, retry_after_ms: self.retry_after_ms() }
     }
 }
 
@@ -257,7 +206,7 @@ pub enum ReadError {
     #[error("the deadline passed before a leader confirmed that the state is up to date")]
     Deadline,
     /// Too many reads wait. Retry later.
-    #[error("overloaded: too many reads wait; try again in {retry_after_ms} ms")]
+    #[error("overloaded: {}; try again in {retry_after_ms} ms", Limit::Reads)]
     Overloaded {
         /// When to retry, milliseconds.
         retry_after_ms: u64,
@@ -384,7 +333,7 @@ impl From<ProposeError> for ForwardOutcome {
             ProposeError::NotLeader(hint) => {
                 Self::NotLeader { leader: hint.node.unwrap_or_default(), term: hint.term, endpoint: hint.endpoint }
             }
-            ProposeError::Overloaded { retry_after_ms, .. } => Self::Overloaded { retry_after_ms },
+            ProposeError::Overloaded { limit, retry_after_ms } => encode_overload(limit, retry_after_ms),
             ProposeError::Invalid(CommandError { field, why }) => Self::Invalid { field, why },
             ProposeError::Unknown { index, term } => Self::Unknown { index, term },
             ProposeError::Deadline => Self::Deadline,
@@ -409,7 +358,7 @@ impl From<ForwardOutcome> for ProposeError {
                 Self::NotLeader(LeaderHint { node: (leader != 0).then_some(leader), endpoint, term })
             }
             Of::Overloaded { retry_after_ms } => {
-                Self::Overloaded { budget: LeaderLimit::of_leader(retry_after_ms), retry_after_ms }
+                Self::Overloaded { limit: decode_overload(retry_after_ms), retry_after_ms }
             }
             Of::Invalid { field, why } => Self::Invalid(CommandError { field, why }),
             Of::Unknown { index, term } => Self::Unknown { index, term },

@@ -1,5 +1,6 @@
 //! Basic types: ids of nodes and clusters, terms, log positions, entries.
 
+mod limit;
 pub(crate) mod random;
 mod term_runs;
 #[cfg(test)]
@@ -13,6 +14,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
+pub use limit::Limit;
 pub(crate) use term_runs::TermRuns;
 pub(crate) use timing::{Backoff, Timeouts};
 

@@ -22,7 +22,9 @@ pub(crate) use assemble::Assembler;
 pub(crate) use assemble::{Received, carry};
 pub(crate) use close_code::{CloseCode, Redial, SECOND_LIFE_RETRY, SLOW_RETRY};
 pub(crate) use compression::Compressor;
-pub(crate) use forward::{ForwardAssembler, ForwardBatch, ForwardFrame, ForwardRequest, encode_reply};
+pub(crate) use forward::{
+    ForwardAssembler, ForwardBatch, ForwardFrame, ForwardRequest, decode_overload, encode_overload, encode_reply,
+};
 pub(crate) use frame::{Kind, MAX_FIXED, encode_into};
 pub(crate) use header::mark_compressed;
 pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit, extensions_fit};

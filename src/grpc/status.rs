@@ -11,6 +11,7 @@ use crate::proto::{
     Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded, Rejected, ReplicaFailed,
     RoleRequired, SessionRefused, Unsupported,
 };
+use crate::types::Limit;
 
 use super::details::{RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
@@ -54,9 +55,7 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
     };
     match error {
         ProposeError::NotLeader(hint) => Outcome::NotLeader(not_leader(hint)),
-        ProposeError::Overloaded { budget, retry_after_ms } => {
-            Outcome::Overloaded(Overloaded { budget: budget.to_owned(), retry_after_ms, certainty: not_applied })
-        }
+        ProposeError::Overloaded { limit, retry_after_ms } => Outcome::Overloaded(overload(limit, retry_after_ms)),
         ProposeError::Invalid(error) => {
             Outcome::Invalid(Invalid { field: error.field, why: error.why, item: None, certainty: not_applied })
         }
@@ -220,7 +219,7 @@ fn overloaded_status(detail: &Overloaded) -> Status {
         nanos: (detail.retry_after_ms % 1000) as i32 * 1_000_000,
     };
     let retry = RetryInfo { retry_delay: Some(delay) };
-    let text = format!("overloaded: {} is used up; try again in {} ms", detail.budget, detail.retry_after_ms);
+    let text = format!("overloaded: {}; try again in {} ms", detail.why, detail.retry_after_ms);
     with_details(
         Code::ResourceExhausted,
         text,
@@ -290,7 +289,7 @@ fn role_required(code: Code, text: String, needed: Role, has: &str) -> Status {
 pub(crate) fn unread<S>(error: &ReadError, node: &RaftNode<S>) -> Status {
     match error {
         ReadError::Deadline => deadline_passed(error.to_string(), Certainty::NotApplied),
-        ReadError::Overloaded { retry_after_ms } => overloaded(READS, *retry_after_ms),
+        ReadError::Overloaded { retry_after_ms } => overloaded_status(&overload(Limit::Reads, *retry_after_ms)),
         ReadError::Stopped => gone(node),
         ReadError::Failed(why) => {
             let failed = ProposeError::Failed(why.clone());
@@ -299,15 +298,14 @@ pub(crate) fn unread<S>(error: &ReadError, node: &RaftNode<S>) -> Status {
     }
 }
 
-const READS: &str = "the queue of reads";
+/// A call has reached this limit.
+pub(crate) fn overloaded(limit: Limit) -> Status {
+    overloaded_status(&overload(limit, limit.retry_after_ms()))
+}
 
-/// A budget for calls is exhausted.
-pub(crate) fn overloaded(budget: &str, retry_after_ms: u64) -> Status {
-    overloaded_status(&Overloaded {
-        budget: budget.to_owned(),
-        retry_after_ms,
-        certainty: Certainty::NotApplied as i32,
-    })
+fn overload(limit: Limit, retry_after_ms: u64) -> Overloaded {
+    let certainty = Certainty::NotApplied as i32;
+    Overloaded { budget: format!("{limit:?}"), why: limit.to_string(), retry_after_ms, certainty }
 }
 
 /// The caller's deadline has passed. `certainty` is that of the request.

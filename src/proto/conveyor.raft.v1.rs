@@ -4559,6 +4559,9 @@ pub struct Overloaded {
     pub retry_after_ms: u64,
     #[prost(enumeration = "Certainty", tag = "3")]
     pub certainty: i32,
+    /// The limit in words.
+    #[prost(string, tag = "4")]
+    pub why: ::prost::alloc::string::String,
 }
 impl ::prost::Name for Overloaded {
     const NAME: &'static str = "Overloaded";

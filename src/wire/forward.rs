@@ -10,7 +10,7 @@ use super::header::{index, part_of, zero};
 use super::{FrameLimits, Kind, Malformed};
 use crate::config::limits::MAX_FRAME_ENTRIES;
 use crate::network::{ForwardOutcome, InLine};
-use crate::types::{EntryKind, LogIndex, Term};
+use crate::types::{EntryKind, Limit, LogIndex, Term};
 
 /// The longest text in a reply, in bytes.
 const TEXT: usize = 1 << 10;
@@ -143,6 +143,28 @@ mod status {
     pub(super) const SESSION_FULL: u8 = 10;
     pub(super) const ANSWER_NOT_KEPT: u8 = 11;
     pub(super) const OVERTAKING: u8 = 12;
+}
+
+/// A reply of an overload carries only a wait in milliseconds, which also names the limit. An odd one is `ApplyTime`.
+const WAITS: [(Limit, u64); 8] = [
+    (Limit::Forwards, 10),
+    (Limit::Queue, 20),
+    (Limit::Uncommitted, 40),
+    (Limit::StalledDisk, 60),
+    (Limit::Shortage, 80),
+    (Limit::Disk, 100),
+    (Limit::Store, 120),
+    (Limit::Sessions, 1000),
+];
+
+pub(crate) fn encode_overload(limit: Limit, retry_after_ms: u64) -> ForwardOutcome {
+    let known = WAITS.iter().find(|(known, _)| *known == limit);
+    ForwardOutcome::Overloaded { retry_after_ms: known.map_or(retry_after_ms | 1, |(_, wait)| *wait) }
+}
+
+pub(crate) fn decode_overload(retry_after_ms: u64) -> Limit {
+    let other = if retry_after_ms % 2 == 1 { Limit::ApplyTime } else { Limit::Forwards };
+    WAITS.iter().find(|(_, wait)| *wait == retry_after_ms).map_or(other, |(limit, _)| *limit)
 }
 
 /// Whether the proposal took effect: 0 no, 1 unknown, 2 yes. Follows from the status, for readers that do

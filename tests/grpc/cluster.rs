@@ -292,7 +292,7 @@ async fn membership_changes_are_refused_while_the_disk_is_full() {
     let status = refused.expect("no room is left some day");
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     let told: Overloaded = detail(&status).expect("detail");
-    assert_eq!(told.budget, "the leader's disk");
+    assert_eq!(told.budget, "MemberChange");
     assert!(told.retry_after_ms > 0);
     assert_eq!(told.certainty(), Certainty::NotApplied);
     disk.grow();
@@ -375,7 +375,7 @@ async fn proposals_of_every_kind_are_refused_while_the_disk_is_full() {
         let refused = refused.expect_err("no room");
         let told = refused.overload();
         let told = told.unwrap_or_else(|| panic!("{refused:?}"));
-        assert_eq!(told.budget, "the disk");
+        assert_eq!(told.budget, "Disk");
         assert_eq!(told.certainty(), Certainty::NotApplied);
         assert!(told.retry_after_ms > 0);
     }

@@ -294,7 +294,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     let told: Overloaded = detail(&status).expect("detail");
     assert_eq!(told.certainty(), Certainty::NotApplied);
-    assert!(told.budget.contains("uncommitted"), "{told:?}");
+    assert!(told.budget == "Uncommitted", "{told:?}");
     let again = Duration::from_millis(told.retry_after_ms);
     assert!(!again.is_zero() && retry_after(&status) == again);
 

@@ -65,7 +65,7 @@ async fn a_watch_with_invalid_prefixes_is_refused() {
         let status = status.expect_err("one too many");
         assert_eq!(status.code(), Code::ResourceExhausted);
         let told: Overloaded = detail(&status).expect("detail");
-        assert!(told.budget.contains("watches") && told.retry_after_ms > 0);
+        assert!(told.budget == "Watches" && told.retry_after_ms > 0);
         drop(watch);
     }
     one.stop().await;
@@ -270,7 +270,7 @@ async fn reads_are_refused_while_the_queue_is_full() {
         let status = became.expect_err(name);
         assert_eq!(status.code(), Code::ResourceExhausted, "{name}: {status:?}");
         let told: Overloaded = detail(&status).expect(name);
-        assert!(told.budget.contains("reads") && told.retry_after_ms > 0);
+        assert!(told.budget == "Reads" && told.retry_after_ms > 0);
         assert_eq!(certainty(&status), Certainty::NotApplied, "{name}");
     }
     held.let_go();

@@ -182,7 +182,7 @@ async fn the_number_of_streams_and_the_size_of_messages_are_limited() {
         let refused = refused.expect_err("one too many");
         assert_eq!(refused.code(), Code::ResourceExhausted);
         let told: Overloaded = detail(&refused).expect("detail");
-        assert!(told.retry_after_ms > 0 && told.budget.contains("streams"));
+        assert!(told.retry_after_ms > 0 && told.budget == "ProposalStreams");
         next.expect("room")
     };
     let mut caller = next().await;

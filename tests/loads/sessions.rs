@@ -40,8 +40,7 @@ async fn no_session_opens_at_the_limit_until_one_is_closed() {
         let refused = another().await.expect_err("one too many");
         assert_eq!(refused.code(), Code::ResourceExhausted);
         let overloaded: Overloaded = detail(&refused).expect("detail");
-        let budget = overloaded.budget;
-        assert!(budget.contains("sessions"), "{budget}");
+        assert_eq!(overloaded.budget, "Sessions");
         let kept = one.node.keep_session(one_of_them, options).await;
         kept.expect("there");
         let closed = one.node.close_session(one_of_them, options).await;

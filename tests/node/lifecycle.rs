@@ -146,7 +146,7 @@ async fn proposals_over_the_queue_limit_are_refused_as_overload() {
     let refusals: Vec<_> = tries.filter_map(Result::err).collect();
     assert!(!refusals.is_empty());
     for refusal in refusals {
-        let full = matches!(refusal, ProposeError::Overloaded { budget, .. } if budget.contains("queue"));
+        let full = matches!(refusal, ProposeError::Overloaded { limit: conveyor_raft::Limit::Queue, .. });
         assert!(full, "{refusal}");
     }
     node.shutdown().await;

@@ -29,6 +29,7 @@ use tonic::{Response, Status};
 use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
+use crate::types::Limit;
 
 /// The steps that a list may take on a worker. A page of the default size fits.
 const SHORT_STEPS: usize = 1024;
@@ -131,7 +132,7 @@ impl Lists {
             permit = Arc::clone(&self.threads).try_acquire_owned().ok();
         }
         Ok(Thread {
-            _permit: permit.ok_or_else(|| overloaded("the threads of long lists", 1000))?,
+            _permit: permit.ok_or_else(|| overloaded(Limit::LongLists))?,
             since: tokio::time::Instant::now(),
             lists: self.clone(),
         })

@@ -20,6 +20,7 @@ use crate::proto::{
     SummaryRequest, SummaryResponse, WatchRequest, WatchResponse,
 };
 use crate::router::RouterStateMachine;
+use crate::types::Limit;
 
 use super::audit;
 use super::long_lists::Lists;
@@ -314,7 +315,7 @@ impl Router for RouterService {
         let wanted = Wanted::of(&request, Some(options));
 
         let Ok(permit) = Arc::clone(&self.states).try_acquire_owned() else {
-            return Err(overloaded("the count of states being sent", 1000));
+            return Err(overloaded(Limit::StateTransfers));
         };
         let state = wanted.read(&self.node).await?;
 

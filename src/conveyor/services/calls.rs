@@ -22,10 +22,10 @@ use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::overload::Overload;
 use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
 use crate::grpc::status::{BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread};
-use crate::node::handle::intake::{self, Intake};
+use crate::node::handle::intake::Intake;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
 use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine};
-use crate::types::LogIndex;
+use crate::types::{Limit, LogIndex};
 
 use crate::conveyor::watched::Watched;
 
@@ -179,7 +179,7 @@ impl Calls {
             return Err(stale.into());
         }
         let permit = Arc::clone(&self.watches).try_acquire_owned();
-        let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
+        let permit = permit.map_err(|_| overloaded(Limit::Watches))?;
         let mut watched = Watched::new(self.node.clone(), prefixes).map_err(|error| watch_refused(&error))?;
 
         let calls = self.clone();
@@ -307,7 +307,7 @@ fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
     match error {
         ProposeError::NotLeader(_) => true,
         // A call that waited here would add to the backlog that it was refused for.
-        ProposeError::Overloaded { budget, .. } => *budget != intake::BUDGET,
+        ProposeError::Overloaded { limit, .. } => *limit != Limit::Calls,
         _ => error.certainty() != Certainty::NotApplied && is_idempotent(command),
     }
 }
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn a_command_that_may_be_in_the_log_is_repeated_only_if_that_does_no_harm() {
         let (service_id, pipeline_id) = ("s".to_owned(), "p".to_owned());
-        let overloaded = ProposeError::Overloaded { budget: "queue", retry_after_ms: 1 };
+        let overloaded = Limit::Queue.reached();
         let id = || "a".to_owned();
         let join = RouterCommand::EnterGroup { service_id: id(), group_id: id(), stage_id: id() };
         let leave = RouterCommand::LeaveGroup { service_id: id(), group_id: id() };
@@ -386,7 +386,7 @@ mod tests {
             for (error, expected) in [
                 (ProposeError::NotLeader(Default::default()), true),
                 (overloaded.clone(), true),
-                (ProposeError::Overloaded { budget: intake::BUDGET, retry_after_ms: 1 }, false),
+                (Limit::Calls.reached(), false),
                 (ProposeError::Unknown { index: 7, term: 1 }, is_harmless),
                 (ProposeError::ShuttingDown, false),
             ] {

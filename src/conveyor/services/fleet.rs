@@ -23,7 +23,7 @@ use crate::proto::{
 use crate::router::{
     CONFIRMED, Id, OrderedMap, PipelineState, PlacedStage, RouterState, RunnerState, SidecarState, StageTarget,
 };
-use crate::types::Micros;
+use crate::types::{Limit, Micros};
 
 /// Lists that are sent at a time; each holds a state until its caller has read it.
 const LISTS: usize = 64;
@@ -51,7 +51,7 @@ impl FleetService {
         describe: impl Fn(&RouterState, &R) -> D + Send + 'static,
     ) -> Result<Response<Descriptions<D>>, Status> {
         let permit = Arc::clone(&self.lists).try_acquire_owned();
-        let permit = permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
+        let permit = permit.map_err(|_| overloaded(Limit::Descriptions))?;
 
         let options =
             ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(Deadline::of(&request).left()) };

@@ -30,6 +30,7 @@ use crate::grpc::{MAX_STREAM_ITEMS, founding};
 use crate::node::AnyNode;
 use crate::node::handle::intake::BACKLOG_TIME;
 use crate::proto::fields::{FieldWriter, find_entries};
+use crate::types::Limit;
 
 /// The most bytes of the items in flight.
 const MAX_BYTES: usize = 8 << 20;
@@ -182,7 +183,7 @@ impl CallStreams {
         incoming: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
     ) -> Result<Response<OutcomeMessages>, Status> {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-            return Err(overloaded("the count of proposal streams", 1000));
+            return Err(overloaded(Limit::ProposalStreams));
         };
 
         let (send, receive) = mpsc::channel(AHEAD);

@@ -16,6 +16,7 @@ use crate::proto::{
     TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest, TriggerSnapshotResponse,
     UpgradeStatus,
 };
+use crate::types::Limit;
 
 use super::membership;
 use crate::grpc::deadline::{self, Deadline};
@@ -51,7 +52,7 @@ impl Cluster for ClusterService {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         let turn = Arc::clone(&self.questions).try_acquire_owned();
-        let turn = turn.map_err(|_| overloaded("the count of questions to all members", 1000))?;
+        let turn = turn.map_err(|_| overloaded(Limit::ClusterStatus))?;
         // Held for the whole interval, since each request is work for every member.
         tokio::spawn(async move {
             tokio::time::sleep(ASKING).await;

@@ -11,7 +11,7 @@ use crate::proto::member_change::Change as Requested;
 use crate::proto::{
     self, Certainty, ChangeRefused, HandOverRefused, Member, MemberChange, MembershipResponse, OutcomeUnknown, Standing,
 };
-use crate::types::{LogIndex, NodeId, ReplicaId};
+use crate::types::{Limit, LogIndex, NodeId, ReplicaId};
 
 use crate::grpc::details::with_detail;
 use crate::grpc::status::{self, invalid};
@@ -139,7 +139,7 @@ pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) 
     };
     match error {
         ChangeError::NotLeader => status::not_leader_now(leader),
-        ChangeError::NoRoom => status::overloaded("the leader's disk", 1_000),
+        ChangeError::NoRoom => status::overloaded(Limit::MemberChange),
         ChangeError::Busy => {
             let text = "another change of members is in progress, or the leader is new; try again in a moment";
             refused("Busy", 0, Code::Unavailable, text.to_owned())

@@ -32,7 +32,7 @@ use crate::proto::{
     WatchReset, WatchResponse,
 };
 use crate::state_machine::{Cause, StateMachine};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, Limit};
 
 use super::consistency::check_confirmed;
 use crate::grpc::deadline::Deadline;
@@ -172,13 +172,13 @@ impl Watches {
 
     async fn admit(&self, shares_views: bool, deadline: Deadline) -> Result<Permits, Status> {
         let Ok(watch) = Arc::clone(&self.permits).try_acquire_owned() else {
-            return Err(overloaded("the count of watches", 1000));
+            return Err(overloaded(Limit::Watches));
         };
         let mut own_view = None;
         if !shares_views {
             let acquire = Arc::clone(&self.own_views).acquire_owned();
             let Ok(Ok(permit)) = tokio::time::timeout(deadline.left(), acquire).await else {
-                return Err(overloaded("the count of states being sent", 1000));
+                return Err(overloaded(Limit::StateTransfers));
             };
             own_view = Some(permit);
         }
@@ -270,7 +270,7 @@ pub(crate) async fn reserve<T>(
 /// waits in a task of its own, so that everything else of the stream can be dropped.
 pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Status>>) {
     let send = send.clone();
-    let status = overloaded("the memory for a client that does not read", 1000);
+    let status = overloaded(Limit::SlowReader);
     tokio::spawn(async move { send.send(Err(status)).await.is_ok() });
 }
 

@@ -37,10 +37,11 @@ fn an_unknown_outcome_is_never_reported_as_a_failure() {
 
 #[test]
 fn commands_that_never_entered_the_log_are_reported_so() {
-    let overloaded = status(ProposeError::Overloaded { budget: "uncommitted bytes", retry_after_ms: 1_250 }, false);
+    let overloaded = status(ProposeError::Overloaded { limit: Limit::Uncommitted, retry_after_ms: 1_250 }, false);
     assert_eq!(overloaded.code(), Code::ResourceExhausted);
     let detail_of: Overloaded = detail(&overloaded).expect("detail");
-    assert_eq!(detail_of.certainty(), Certainty::NotApplied);
+    assert_eq!((detail_of.certainty(), &*detail_of.budget), (Certainty::NotApplied, "Uncommitted"));
+    assert_eq!(overloaded.message(), format!("overloaded: {}; try again in 1250 ms", Limit::Uncommitted));
     let all = RpcStatus::decode(overloaded.details()).expect("google.rpc.Status");
     let retry = RetryInfo::decode(all.details[1].value.as_slice()).expect("RetryInfo");
     assert_eq!(retry.retry_delay, Some(prost_types::Duration { seconds: 1, nanos: 250_000_000 }));

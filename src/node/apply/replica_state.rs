@@ -7,7 +7,7 @@ use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
 use crate::core::{READ_LEVEL, digests_conflict};
 use crate::entry::{EntryRef, FrameError};
-use crate::error::{LeaderLimit, ProposeError, SessionRefusal};
+use crate::error::{ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::Outcome;
@@ -17,11 +17,11 @@ use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine, with_second_pass, with_stored_digest};
-use crate::types::{EntryKind, LogId, LogIndex, Micros};
+use crate::types::{EntryKind, Limit, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
 /// The answer if the limit of open sessions is reached; one may expire at any moment.
-const TOO_MANY_SESSIONS: ProposeError = LeaderLimit::SESSIONS.used_up();
+const TOO_MANY_SESSIONS: ProposeError = Limit::Sessions.reached();
 
 /// Puts a snapshot into the state, as [`ReplicaState::restore`] does.
 pub(crate) type Put =

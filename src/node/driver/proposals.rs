@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use super::{Cause, Driver, Now};
 use crate::config::Budgets;
 use crate::core::Input;
-use crate::error::{LeaderLimit, ProposeError};
+use crate::error::ProposeError;
 use crate::in_use::Used;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
@@ -21,7 +21,7 @@ use crate::node::proposal::envelope::is_large;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
-use crate::types::{LogId, LogIndex, Micros};
+use crate::types::{Limit, LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
@@ -129,10 +129,10 @@ impl Proposals {
 
     pub(super) fn queue(&mut self, proposal: PendingProposal) {
         if is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit {
-            return proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
+            return proposal.answer(Err(Limit::Queue.reached()));
         }
         if self.queued.len() >= self.queue_limit {
-            return proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
+            return proposal.answer(Err(Limit::Queue.reached()));
         }
         self.queued_deadline = self.queued_deadline.min(proposal.deadline);
         self.queued.push_back(proposal);
@@ -148,11 +148,7 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                proposal.answer(Err(if disk_stalls {
-                    LeaderLimit::STALLED_DISK.used_up()
-                } else {
-                    ProposeError::Deadline
-                }));
+                proposal.answer(Err(if disk_stalls { Limit::StalledDisk.reached() } else { ProposeError::Deadline }));
             }
         }
     }
@@ -332,18 +328,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             each.saturating_mul(queued.len()) > limit.saturating_sub(used)
         };
 
-        let budget = match (self.log.disk_full(), self.health.disk.stalls()) {
-            (true, _) => LeaderLimit::DISK,
-            _ if self.context.store_is_failing() => LeaderLimit::STORE,
-            (_, true) if much => LeaderLimit::STALLED_DISK,
-            _ if much && exceed_budget => LeaderLimit::UNCOMMITTED,
-            _ if self.core.is_out_of_room() && self.log.has_shortage() => LeaderLimit::SHORTAGE,
-            _ if self.core.is_out_of_room() => LeaderLimit::STALLED_DISK,
+        let limit = match (self.log.disk_full(), self.health.disk.stalls()) {
+            (true, _) => Limit::Disk,
+            _ if self.context.store_is_failing() => Limit::Store,
+            (_, true) if much => Limit::StalledDisk,
+            _ if much && exceed_budget => Limit::Uncommitted,
+            _ if self.core.is_out_of_room() && self.log.has_shortage() => Limit::Shortage,
+            _ if self.core.is_out_of_room() => Limit::StalledDisk,
             _ => return,
         };
 
         for proposal in self.proposals.queued.drain(..) {
-            proposal.answer(Err(budget.used_up()));
+            proposal.answer(Err(limit.reached()));
         }
     }
 

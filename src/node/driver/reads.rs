@@ -7,7 +7,7 @@ use crate::core::{Input, RaftRole};
 use crate::error::ReadError;
 use crate::network::RaftNetwork;
 use crate::node::inbox::ReadWaiter;
-use crate::types::{LogIndex, Micros};
+use crate::types::{Limit, LogIndex, Micros};
 use crate::wal::Medium;
 
 /// Attempts in progress at a time; later callers wait for the next.
@@ -58,7 +58,7 @@ impl Reads {
     fn take(&mut self, readers: &mut Vec<ReadWaiter>, most: usize) {
         let room = most.saturating_sub(self.len());
         for reader in readers.drain(room.min(readers.len())..) {
-            reader.answer(Err(ReadError::Overloaded { retry_after_ms: 10 }));
+            reader.answer(Err(ReadError::Overloaded { retry_after_ms: Limit::Reads.retry_after_ms() }));
         }
         self.queued.append(readers);
     }

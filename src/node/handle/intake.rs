@@ -16,7 +16,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::CommandError;
-use crate::types::LogIndex;
+use crate::types::{Limit, LogIndex};
 
 /// The longest time that a command waits for others.
 const LONGEST_WAIT: Duration = Duration::from_millis(8);
@@ -31,9 +31,6 @@ const MIN_CALLERS: usize = 32;
 pub(crate) const BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// The lowest limit on concurrent calls. It covers a burst or an election.
 const MIN_BACKLOG: usize = 4096;
-
-/// The budget that a refusal names.
-pub(crate) const BUDGET: &str = "the room for calls in progress";
 
 /// The [kind](crate::StateMachine::command_kind) of a command, and its payload.
 pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
@@ -171,8 +168,7 @@ impl<S: 'static> Intake<S> {
         let timer = self.node.context().time_proposal(kind);
         let now = Instant::now();
         let admitted = handling.may_refuse.then(|| self.admit(now, options));
-        let refusal = matches!(admitted, Some(None))
-            .then_some(ProposeError::Overloaded { budget: BUDGET, retry_after_ms: BACKLOG_TIME.as_millis() as u64 });
+        let refusal = matches!(admitted, Some(None)).then_some(Limit::Calls.reached());
 
         let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
@@ -280,7 +276,7 @@ mod tests {
         let intake = Intake::new(cluster.leader().await);
         let is_refused = async |may_refuse, deadline| {
             let outcome = call(&intake, may_refuse, deadline).await;
-            matches!(outcome, Err(ProposeError::Overloaded { budget: BUDGET, .. }))
+            matches!(outcome, Err(ProposeError::Overloaded { limit: Limit::Calls, .. }))
         };
 
         let admit = || intake.admit(Instant::now(), within(DEFAULT_DEADLINE));

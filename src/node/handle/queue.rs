@@ -8,14 +8,14 @@ use tokio::sync::oneshot;
 
 use super::{Answer, DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::core::RaftRole;
-use crate::error::{LeaderLimit, ProposeError};
+use crate::error::ProposeError;
 use crate::node::metrics::proposals::ProposalTimer;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::CommandError;
-use crate::types::{EntryKind, LogIndex, Micros, NodeId, Term};
+use crate::types::{EntryKind, Limit, LogIndex, Micros, NodeId, Term};
 
 impl<S> RaftNode<S> {
     /// Proposes an encoded command by way of `queue`, and waits for its index and response.
@@ -102,7 +102,7 @@ impl<S> RaftNode<S> {
         let queued = leads.and_then(|()| {
             context.inbox.enqueue(|queues| {
                 if queues.proposals.len() >= context.options.budgets.queued {
-                    return Err(LeaderLimit::QUEUE.used_up());
+                    return Err(Limit::Queue.reached());
                 }
                 queues.proposals.extend(proposal.take());
                 Ok(())

@@ -15,7 +15,7 @@ use crate::node::inbox::ReadWaiter;
 #[cfg(feature = "grpc")]
 use crate::node::untyped::view::AnyView;
 use crate::state_machine::StateMachine;
-use crate::types::LogIndex;
+use crate::types::{Limit, LogIndex};
 
 /// What a read reflects. Every result has the index that it reflects ([`Applied::id`](crate::node::Applied)).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -187,7 +187,7 @@ impl<S> RaftNode<S> {
             room
         });
         if !queued {
-            return Err(ReadError::Overloaded { retry_after_ms: 10 });
+            return Err(ReadError::Overloaded { retry_after_ms: Limit::Reads.retry_after_ms() });
         }
 
         let index = answer.await.unwrap_or(Err(ReadError::Stopped))?;

@@ -169,7 +169,7 @@ mod tests {
         let kind = |kind: &ResponseKind| *kind;
         let hint = LeaderHint::default();
         let invalid = CommandError { field: String::new(), why: String::new() };
-        let full = ProposeError::Overloaded { budget: "", retry_after_ms: 0 };
+        let full = crate::types::Limit::Queue.reached();
 
         for (result, name) in [
             (Ok(ResponseKind::Applied), "applied"),

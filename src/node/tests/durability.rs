@@ -7,9 +7,9 @@ use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
 use crate::entry::EntryBatch;
-use crate::error::{LeaderLimit, ProposeError, ReadError};
+use crate::error::{ProposeError, ReadError};
 use crate::node::inbox::ReadWaiter;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{Limit, LogIndex, NodeId};
 use crate::wal::{LogOptions, MemoryDisk, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
@@ -313,7 +313,7 @@ fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
         let outcomes = answers.iter_mut().map(|answer| answer.try_recv().expect("answered"));
         let errors = Vec::from_iter(outcomes.filter_map(Result::err));
         assert_eq!(errors.is_empty(), all_succeed, "{errors:?}");
-        assert!(errors.iter().all(|error| *error == LeaderLimit::UNCOMMITTED.used_up()), "{errors:?}");
+        assert!(errors.iter().all(|error| *error == Limit::Uncommitted.reached()), "{errors:?}");
     }
 }
 
@@ -337,10 +337,7 @@ fn refusals_name_a_disk_that_does_not_answer() {
         for outcome in outcomes.map(|outcome| outcome.expect("its time is over")) {
             match outcome {
                 Err(ProposeError::Unknown { .. }) => {}
-                Err(ProposeError::Overloaded { budget, .. }) => {
-                    assert!(budget.contains("stalled disk"), "{budget}");
-                    refused += 1;
-                }
+                Err(ProposeError::Overloaded { limit: Limit::StalledDisk, .. }) => refused += 1,
                 other => panic!("{other:?}"),
             }
         }

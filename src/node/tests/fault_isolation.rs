@@ -116,7 +116,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
     let term = drivers.term(leader);
     drivers.set_full(&[1, 2, 3], true);
     let refusal = drivers.fill(leader).to_string();
-    assert!(refusal.contains("the disk is used up"), "{refusal}");
+    assert!(refusal.contains("the leader's disk is full"), "{refusal}");
     drivers.pass(20 * SECOND);
     assert_eq!((drivers.leader(), drivers.term(leader)), (Some(leader), term));
 
@@ -124,7 +124,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
     let payload = encode::<Journal>(None, &"x".repeat(100)).expect("a command");
     drivers.pass_on(others(leader)[0], EntryKind::Command, payload, reply);
     let refusal = drivers.settle(&mut answer).expect_err("no room").to_string();
-    assert!(refusal.contains("the leader's disk is used up"), "{refusal}");
+    assert!(refusal.contains("the leader's disk is full"), "{refusal}");
 
     drivers.set_full(&others(leader), false);
     assert!(drivers.run(5 * SECOND, |drivers| { drivers.leader().is_some_and(|node| node != leader) }));

@@ -27,7 +27,7 @@ use crate::node::{ReadConsistency, ReadOptions};
 use crate::quic::{RaftTransport, TransportOptions, certs};
 use crate::router::{RouterCommand, RouterStateMachine as Router};
 use crate::test_recorder::Figures;
-use crate::types::{EntryKind, Incarnation, LogId, NodeId, ReplicaId};
+use crate::types::{EntryKind, Incarnation, Limit, LogId, NodeId, ReplicaId};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const NOOP: RouterCommand = RouterCommand::Noop;
@@ -154,7 +154,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     let node = undriven();
     follow(&node, Some(2));
     let lost = || ProposeError::Unknown { index: 5, term: 1 };
-    let full = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
+    let full = |retry_after_ms| ProposeError::Overloaded { limit: Limit::Queue, retry_after_ms };
     let (late, not_kept) = (|| ProposeError::Deadline, || ProposeError::AnswerNotKept);
     let [nowhere, here, there] = [None, Some(2), Some(1)].map(|leader| move || not_leader(leader));
 

@@ -9,12 +9,12 @@ use super::members::{blank, change, request};
 use super::versions::{Ahead, send_uncommitted};
 use crate::config::limits::{MAX_COMMAND, MAX_ENTRY, MAX_LARGE_COMMAND};
 use crate::core::{Change, MemberInfo, Message, Support, Versions};
-use crate::error::{ChangeError, LeaderLimit, ProposeError};
+use crate::error::{ChangeError, ProposeError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent};
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::{InSession, LEN, encode_again, is_large, reseal};
 use crate::state_machine::StateMachine;
-use crate::types::{EntryKind, Micros, NodeId};
+use crate::types::{EntryKind, Limit, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
 
 const SECOND: Micros = 1_000_000;
@@ -292,7 +292,7 @@ fn the_queue_takes_few_large_commands_and_still_takes_small_ones() {
     let payload = payload(ABOVE_WINDOW);
     let [.., mut queued, mut excess] = [(); 17].map(|()| propose(&drivers, leader, payload.clone()));
     let mut small = drivers.propose(leader, "small");
-    assert_eq!(drivers.settle(&mut excess), Err(LeaderLimit::QUEUE.used_up()));
+    assert_eq!(drivers.settle(&mut excess), Err(Limit::Queue.reached()));
     assert!(queued.try_recv().is_err() && small.try_recv().is_err());
     drivers.crash(leader, Crash::Kill);
 }

@@ -2,8 +2,9 @@
 
 use bytes::BytesMut;
 
-use crate::error::{LeaderLimit, ProposeError};
+use crate::error::ProposeError;
 use crate::network::LinkClass;
+use crate::types::Limit;
 use crate::wire::{ForwardAssembler, ForwardFrame, FrameLimits, encode_reply};
 
 /// The frame of an overload up to its delay, for the request with the id 7.
@@ -27,25 +28,46 @@ fn forwarded(refusal: ProposeError) -> (String, ProposeError) {
 
 #[test]
 fn each_limit_of_a_leader_is_forwarded_as_its_delay() {
-    let delayed = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
-    for (refusal, delay, bytes, name) in [
-        (delayed(10), 10, "0a00000000000000", "forwarded proposals"),
-        (LeaderLimit::QUEUE.used_up(), 20, "1400000000000000", "queue of proposals"),
-        (LeaderLimit::UNCOMMITTED.used_up(), 40, "2800000000000000", "uncommitted entries"),
-        (LeaderLimit::STALLED_DISK.used_up(), 60, "3c00000000000000", "stalled disk"),
-        (LeaderLimit::SHORTAGE.used_up(), 80, "5000000000000000", "open files or memory"),
-        (LeaderLimit::DISK.used_up(), 100, "6400000000000000", "leader's disk"),
-        (LeaderLimit::STORE.used_up(), 120, "7800000000000000", "store"),
-        (LeaderLimit::SESSIONS.used_up(), 1000, "e803000000000000", "sessions"),
-        (delayed(51), 51, "3300000000000000", "state machine"),
-        (delayed(101), 101, "6500000000000000", "state machine"),
-        (delayed(999), 999, "e703000000000000", "state machine"),
+    let late = |retry_after_ms| ProposeError::Overloaded { limit: Limit::ApplyTime, retry_after_ms };
+    for (refusal, delay, bytes) in [
+        (Limit::Forwards.reached(), 10, "0a00000000000000"),
+        (Limit::Queue.reached(), 20, "1400000000000000"),
+        (Limit::Uncommitted.reached(), 40, "2800000000000000"),
+        (Limit::StalledDisk.reached(), 60, "3c00000000000000"),
+        (Limit::Shortage.reached(), 80, "5000000000000000"),
+        (Limit::Disk.reached(), 100, "6400000000000000"),
+        (Limit::Store.reached(), 120, "7800000000000000"),
+        (Limit::Sessions.reached(), 1000, "e803000000000000"),
+        (late(51), 51, "3300000000000000"),
+        (late(101), 101, "6500000000000000"),
+        (late(999), 999, "e703000000000000"),
     ] {
-        let (frame, at_follower) = forwarded(refusal);
-        assert_eq!(frame, format!("{HEAD} {bytes}"), "{name}");
-        let ProposeError::Overloaded { budget, retry_after_ms } = at_follower else {
-            panic!("{at_follower}");
-        };
-        assert!(budget.contains(name) && retry_after_ms == delay, "{at_follower}");
+        assert!(matches!(refusal, ProposeError::Overloaded { retry_after_ms, .. } if retry_after_ms == delay));
+        assert_eq!(forwarded(refusal.clone()), (format!("{HEAD} {bytes}"), refusal));
+    }
+
+    assert_eq!(forwarded(late(100)).1, late(101), "it is not taken for a full disk");
+}
+
+/// gRPC clients see the names.
+#[test]
+fn the_other_limits_keep_their_names_and_delays() {
+    for (limit, name, delay) in [
+        (Limit::MemberChange, "MemberChange", 1000),
+        (Limit::Reads, "Reads", 10),
+        (Limit::Calls, "Calls", 500),
+        (Limit::WaitingCalls, "WaitingCalls", 1000),
+        (Limit::LargeRequests, "LargeRequests", 500),
+        (Limit::ProposalStreams, "ProposalStreams", 1000),
+        (Limit::Watches, "Watches", 1000),
+        (Limit::StateTransfers, "StateTransfers", 1000),
+        (Limit::SlowReader, "SlowReader", 1000),
+        (Limit::ClusterStatus, "ClusterStatus", 1000),
+        (Limit::Backups, "Backups", 1000),
+        (Limit::Downloads, "Downloads", 1000),
+        (Limit::LongLists, "LongLists", 1000),
+        (Limit::Descriptions, "Descriptions", 1000),
+    ] {
+        assert_eq!((format!("{limit:?}").as_str(), limit.retry_after_ms()), (name, delay));
     }
 }

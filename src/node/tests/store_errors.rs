@@ -9,7 +9,7 @@ use super::members::change;
 use super::quarantine::{commit, failure, poison, skip};
 use crate::core::{Change, Configuration};
 use crate::entry::frame;
-use crate::error::{ChangeError, LeaderLimit};
+use crate::error::ChangeError;
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_error::ApplyError;
 use crate::node::apply::replica_state::ReplicaState;
@@ -20,7 +20,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::node::start::one_thread::simulated_context;
 use crate::node::watch::{StateWatch, WatchEvent, WatchFrom, WatchOptions};
 use crate::state_machine::{Batch, Cause, CommandError, DiskStateMachine, OnDisk, StoreError, TemporaryError};
-use crate::types::{EntryKind, LogId, Micros, NodeId, ReplicaId};
+use crate::types::{EntryKind, Limit, LogId, Micros, NodeId, ReplicaId};
 
 const SECOND: Micros = 1_000_000;
 
@@ -265,7 +265,7 @@ fn a_leader_whose_store_fails_refuses_commands_until_it_can_hand_over() {
     let (mut drivers, leader) = led();
     set_failing(&mut drivers, &[1, 2, 3], true);
     assert_eq!(drivers.leader(), Some(leader));
-    assert_eq!(drivers.command(leader, "a"), Err(LeaderLimit::STORE.used_up()));
+    assert_eq!(drivers.command(leader, "a"), Err(Limit::Store.reached()));
     let with_room = leader % 3 + 1;
     set_failing(&mut drivers, &[with_room], false);
     assert_eq!(drivers.leader(), Some(with_room));

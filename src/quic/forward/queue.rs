@@ -14,11 +14,9 @@ use super::burst::Burst;
 use crate::concurrency::lock;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
 use crate::quic::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT};
+use crate::types::Limit;
 use crate::wire::query::STATUS_QUERY;
-use crate::wire::{ForwardRequest, Malformed};
-
-/// Suggested delay after a refusal because the queue is full.
-const RETRY_MS: u64 = 10;
+use crate::wire::{ForwardRequest, Malformed, encode_overload};
 
 /// How long a former leader may be silent, besides three round trips, before its proposals are given up.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -269,7 +267,7 @@ impl State {
             return Some(Err(Unsent));
         }
         let is_over = !forward.waits && !forward.is_question() && self.is_full(forward.payload.len());
-        is_over.then_some(Ok(ForwardOutcome::Overloaded { retry_after_ms: RETRY_MS }))
+        is_over.then(|| Ok(encode_overload(Limit::Forwards, Limit::Forwards.retry_after_ms())))
     }
 
     fn queue(&mut self, forward: Forward, now: Instant) {

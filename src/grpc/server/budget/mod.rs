@@ -19,7 +19,7 @@ use self::ledger::Ledger;
 use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
-use crate::node::handle::intake::BACKLOG_TIME;
+use crate::types::Limit;
 
 pub(crate) const DEFAULT_BUDGET: usize = 256 << 20;
 /// A request of at most this size is small, and does not count. A larger one reports its progress in such steps, so a
@@ -70,6 +70,5 @@ impl RequestBudget {
 }
 
 pub(super) fn refusal() -> Status {
-    let budget = "the room for large requests (edge.request_budget_bytes)";
-    overloaded(budget, BACKLOG_TIME.as_millis() as u64)
+    overloaded(Limit::LargeRequests)
 }

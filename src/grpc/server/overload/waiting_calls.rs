@@ -20,6 +20,7 @@ use crate::grpc::server::budget::STEP;
 use crate::grpc::server::routed::RoutedCalls;
 use crate::grpc::status::{deadline_passed, overloaded};
 use crate::proto::Certainty;
+use crate::types::Limit;
 
 /// How the paths of calls end that keep a client, a lease or the node itself alive. A deregistration is among them so
 /// that no later registration passes it.
@@ -120,7 +121,7 @@ impl Lane<'_> {
         }
         let has_its_share = self.calls.len() >= self.flow.overload.share();
         if has_its_share && self.counted.total() >= MAX_WAITING_CALLS {
-            return self.refuse(call, overloaded("the room for calls that wait", 1000));
+            return self.refuse(call, overloaded(Limit::WaitingCalls));
         }
         let reading = self.flow.overload.meter.read();
         self.calls.push_back((call, Instant::now(), reading));

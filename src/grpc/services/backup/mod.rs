@@ -41,7 +41,7 @@ use crate::proto::{
     GetUploadRequest, GetUploadResponse, ListSnapshotsRequest, ListSnapshotsResponse, RestoreSnapshotRequest,
     RestoreSnapshotResponse, SnapshotChunk, SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
-use crate::types::{LogIndex, ReplicaId};
+use crate::types::{Limit, LogIndex, ReplicaId};
 
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::server::audit::{Audit, Origin};
@@ -59,7 +59,6 @@ use space::{Disk, Trigger};
 const JOBS: usize = 2;
 /// Backups sent at a time.
 const SENDINGS: usize = 8;
-const RETRY_MS: u64 = 1000;
 
 /// Makes an empty state, in which a backup is checked.
 pub(crate) type MakeReplica = dyn Fn() -> io::Result<AnyReplica> + Send + Sync;
@@ -332,7 +331,7 @@ impl<S: 'static> BackupServiceImpl<S> {
 
     /// A job for a call, if there is a permit.
     fn reserve_job(&self, until: Option<Instant>) -> Result<JobCall, Status> {
-        Ok(JobCall { permit: acquire(&self.jobs, "the number of backups at a time")?, job: self.job.another(), until })
+        Ok(JobCall { permit: acquire(&self.jobs, Limit::Backups)?, job: self.job.another(), until })
     }
 
     /// Makes the backup that a client asks for.
@@ -405,8 +404,8 @@ fn audit(origin: &Origin, action: &str, name: &str) -> Audit {
     origin.audit(action, &name.escape_debug().to_string())
 }
 
-fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
-    Arc::clone(slots).try_acquire_owned().map_err(|_| overloaded(budget, RETRY_MS))
+fn acquire(slots: &Arc<Semaphore>, limit: Limit) -> Result<OwnedSemaphorePermit, Status> {
+    Arc::clone(slots).try_acquire_owned().map_err(|_| overloaded(limit))
 }
 
 #[tonic::async_trait]

@@ -13,6 +13,7 @@ use tracing::Instrument;
 use crate::backup::{BackupError, BackupId, BackupReader, Job, Listed, Sum};
 use crate::grpc::server::audit::Audit;
 use crate::proto::{SnapshotChunk, StreamSnapshotRequest};
+use crate::types::Limit;
 
 use super::errors::{ErrorBuilder, damaged};
 use super::job::silent;
@@ -111,7 +112,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     /// Checks a backup's file, and starts the task that sends it.
     pub(super) async fn begin_download(&self, request: &StreamSnapshotRequest) -> Result<Sending, Status> {
         let id = parse_id(&request.snapshot_id)?;
-        let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
+        let permit = acquire(&self.sendings, Limit::Downloads)?;
 
         let store = self.store().await?;
         let name = id.clone();
@@ -140,7 +141,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         mut stream: Streaming<SnapshotChunk>,
         audit: &mut Audit,
     ) -> Result<Listed, Status> {
-        let permit = acquire(&self.jobs, "the number of backups at a time")?;
+        let permit = acquire(&self.jobs, Limit::Backups)?;
         let idle_timeout = self.idle_timeout;
 
         let first = next_chunk(&mut stream, idle_timeout).await?.ok_or_else(|| invalid("chunk", "nothing was sent"))?;

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 
 use bytes::Bytes;
 
-use crate::error::{LeaderLimit, ProposeError};
+use crate::error::ProposeError;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Now};
@@ -17,7 +17,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::untyped::info::MachineInfo;
 use crate::state_machine::CommandError;
-use crate::types::{EntryKind, Micros, ReplicaId};
+use crate::types::{EntryKind, Limit, Micros, ReplicaId};
 use crate::wal::Medium;
 
 /// The largest payload that the driver decodes itself.
@@ -159,7 +159,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let budgets = &self.context.options.budgets;
         let exceeds_bytes = !decoding.waiting.is_empty() && decoding.bytes + len > budgets.uncommitted_bytes;
         if decoding.waiting.len() >= budgets.queued || exceeds_bytes {
-            proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
+            proposal.answer(Err(Limit::Queue.reached()));
             return None;
         }
 

@@ -17,7 +17,7 @@ use crate::node::proposal::ordering::new_number;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::{Label, Proposer};
 use crate::node::proposal::trace::Trace;
-use crate::types::{Micros, NodeId, ReplicaId};
+use crate::types::{Limit, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::{ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY};
 
@@ -161,10 +161,7 @@ fn add_forward(
     let budgets = &context.options.budgets;
     let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
     let Some(ticket) = context.forwarded.sending(proposal.payload.len(), limit) else {
-        return proposal.answer(Err(ProposeError::Overloaded {
-            budget: "the room for proposals on their way to the leader",
-            retry_after_ms: 10,
-        }));
+        return proposal.answer(Err(Limit::Forwards.reached()));
     };
 
     labels.sent(now.mono, &proposal, label);

@@ -17,7 +17,7 @@ use crate::error::ProposeError;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
-use crate::types::{EntryKind, LogIndex, Micros};
+use crate::types::{EntryKind, Limit, LogIndex, Micros};
 
 /// The tokens that a command pays for passing. With two, at most half of the applied entries have passed others.
 const TOKENS_PER_PASS: u64 = 2;
@@ -138,11 +138,9 @@ impl Passing {
                 taken = position;
             } else {
                 let excess = forecast.wait(late.position) - late.limit;
-                late.command.answer(Err(ProposeError::Overloaded {
-                    budget: "the time that the state machine has for commands",
-                    // An odd delay tells a follower which limit this is; see `LeaderLimit`.
-                    retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
-                }));
+                let limit = Limit::ApplyTime;
+                let retry_after_ms = (excess / 1000).clamp(limit.retry_after_ms(), 999);
+                late.command.answer(Err(ProposeError::Overloaded { limit, retry_after_ms }));
             }
         }
         queued.extend(in_time);
