@@ -6,14 +6,15 @@ use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::grpc::services::backup::errors::Reason;
 use crate::backup::BackupId;
 use crate::commands::balancer::connect_to_all;
 use crate::commands::client::{Client, answer, failure_of, may_have_effect, read};
 use crate::commands::output::note;
-use crate::grpc::{certainty, detail};
+use crate::grpc::certainty;
 use crate::proto::backup_client::BackupClient;
 use crate::proto::{
-    BackupFailed, CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
     SnapshotMetadata, StateMetadata,
 };
 use crate::server::failure::{Exit, Failure};
@@ -46,12 +47,12 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
                     return Ok(made);
                 }
                 Ok(None) => {}
-                Err(status) if has_reason(&status, "Directory") => {
+                Err(status) if Reason::Directory.is_in(&status) => {
                     last = failure_of(&status);
                     warn_of_directory(client, endpoint);
                     continue;
                 }
-                Err(status) if has_reason(&status, "Internal") => {
+                Err(status) if Reason::Internal.is_in(&status) => {
                     last = failure_of(&status);
                     warn_of_failure(client, endpoint, &status);
                     continue;
@@ -69,11 +70,11 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
             return Err(no_quorum(&request.snapshot_id, &state));
         }
         match BackupClient::new(node).create_snapshot(request.clone()).await {
-            Err(status) if has_reason(&status, "Directory") => {
+            Err(status) if Reason::Directory.is_in(&status) => {
                 last = failure_of(&status);
                 warn_of_directory(client, endpoint);
             }
-            Err(status) if has_reason(&status, "Internal") => {
+            Err(status) if Reason::Internal.is_in(&status) => {
                 last = failure_of(&status);
                 warn_of_failure(client, endpoint, &status);
             }
@@ -97,7 +98,7 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
         let reached = client.channel(endpoint).await;
         if let Ok(node) = &reached {
             let listed = list(client, &mut BackupClient::new(node.clone())).await;
-            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
+            if !listed.is_err_and(|status| Reason::Directory.is_in(&status)) {
                 return reached;
             }
             warn_of_directory(client, endpoint);
@@ -178,13 +179,9 @@ async fn state_at(client: &Client, endpoint: &str) -> Result<(Channel, StateMeta
 async fn create_confirmed(node: Channel, request: &CreateSnapshotRequest) -> Result<Option<SnapshotMetadata>, Status> {
     // No timeout, since the duration depends on the size of the state.
     match BackupClient::new(node).create_snapshot(request.clone()).await {
-        Err(status) if has_reason(&status, "Unconfirmed") => Ok(None),
+        Err(status) if Reason::Unconfirmed.is_in(&status) => Ok(None),
         made => made.map(|made| Some(made.into_inner())),
     }
-}
-
-fn has_reason(status: &Status, reason: &str) -> bool {
-    detail::<BackupFailed>(status).is_some_and(|failed| failed.reason == reason)
 }
 
 /// The node that has the newest backup of this name. If there is none, it returns the first node that responds, which
@@ -225,13 +222,13 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
         return Ok(name.to_owned());
     };
 
-    let is_elsewhere = if has_reason(status, "Directory") {
+    let is_elsewhere = if Reason::Directory.is_in(status) {
         match list(client, &mut first).await {
             // A read-only directory fails whether or not it has the backup.
             Ok(all) => all.iter().all(|backup| backup.snapshot_id != name),
             // `create` passes over this node as over one that is down, and a script must be able to
             // delete what it made.
-            Err(status) => has_reason(&status, "Directory"),
+            Err(status) => Reason::Directory.is_in(&status),
         }
     } else {
         // A node without a directory for backups answers `UNIMPLEMENTED`.
@@ -308,7 +305,7 @@ async fn backups_at<'a>(client: &Client, nodes: Vec<(&'a str, Channel)>, names: 
                 all.retain(|backup| names.contains(&&*backup.snapshot_id));
                 search.found.extend(all.into_iter().map(|backup| Found { backup, endpoint, node: node.clone() }));
             }
-            Err(status) if has_reason(&status, "Directory") => search.unread.push((endpoint, status)),
+            Err(status) if Reason::Directory.is_in(&status) => search.unread.push((endpoint, status)),
             Err(_) => {}
         }
     }

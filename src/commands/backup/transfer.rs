@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 
 use super::part::Part;
 use super::{nodes, show};
+use crate::grpc::services::backup::errors::Reason;
 use crate::client::{ClientError, UploadOptions, upload_backup};
 use crate::commands::client::{Client, ClientArgs, failure, read, unread};
 use crate::commands::output::{self, count, note, say};
@@ -215,7 +216,7 @@ impl<'a, W: Write> Fetching<'a, W> {
                 Failure::new(text).with(failure.exit())
             }
         };
-        let refused = detail::<BackupFailed>(status).is_some_and(|failed| failed.reason != "Silent");
+        let refused = detail::<BackupFailed>(status).is_some() && !Reason::Silent.is_in(status);
         if self.whole.is_none() || refused || failure.exit() != Exit::Unavailable { Err(failure) } else { Ok(failure) }
     }
 }

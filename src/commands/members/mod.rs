@@ -12,6 +12,7 @@ use progress::{Progress, until_stalled};
 use tokio::task::JoinSet;
 use view::{look, look_again, show, statuses};
 
+use crate::grpc::services::membership::BUSY;
 use crate::client::ClientError;
 use crate::commands::client::{Client, ClientArgs};
 use crate::commands::output::{self, note, say};
@@ -530,7 +531,7 @@ async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Insta
         }
 
         let busy = refusal.and_then(detail::<ChangeRefused>);
-        if busy.is_some_and(|refused| refused.reason == "Busy") && Instant::now() < give_up {
+        if busy.is_some_and(|refused| refused.reason == BUSY) && Instant::now() < give_up {
             tokio::time::sleep(POLL).await;
         } else {
             return Err(client.failure_at_leader(error).await);

@@ -130,6 +130,9 @@ pub(super) fn in_words(changes: &[Change]) -> String {
     each.collect::<Vec<_>>().join(", ")
 }
 
+/// The reason of a refused change that commands repeat, also those of other releases.
+pub(crate) const BUSY: &str = "Busy";
+
 /// The status of a refused membership change.
 pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) -> Status {
     let refused = |reason: &str, configuration_index, code, text: String| {
@@ -142,7 +145,7 @@ pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) 
         ChangeError::NoRoom => status::overloaded(Limit::MemberChange),
         ChangeError::Busy => {
             let text = "another change of members is in progress, or the leader is new; try again in a moment";
-            refused("Busy", 0, Code::Unavailable, text.to_owned())
+            refused(BUSY, 0, Code::Unavailable, text.to_owned())
         }
         ChangeError::Changed { now } => {
             let text =

@@ -10,7 +10,7 @@ pub(super) mod health;
 mod inbox;
 pub(crate) mod machine;
 pub(crate) mod machine_streams;
-mod membership;
+pub(crate) mod membership;
 mod queries;
 mod query_stream;
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server has stamps"))]

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::backup::{BackupError, Job};
 
-use super::errors::{ErrorBuilder, explain, internal};
+use super::errors::{Reason, ErrorBuilder, explain, internal};
 
 /// Runs `work` on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
@@ -66,12 +66,12 @@ impl JobCall {
 }
 
 fn too_late() -> Status {
-    let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Late").for_now();
+    let failed = ErrorBuilder::new(Code::DeadlineExceeded, Reason::Late).for_now();
     failed.status("the deadline passed before the backup was done, and nothing is left of it; use a longer timeout")
 }
 
 /// The client neither read nor sent anything for this time.
 pub(super) fn silent(idle_timeout: Duration, what: &str) -> Status {
-    let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
+    let failed = ErrorBuilder::new(Code::DeadlineExceeded, Reason::Silent).for_now();
     failed.status(format!("{what} for {} s; resume at the last offset", idle_timeout.as_secs_f32()))
 }

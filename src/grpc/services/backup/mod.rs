@@ -5,7 +5,7 @@
 //! deadline passes.
 
 mod attempt;
-mod errors;
+pub(crate) mod errors;
 mod job;
 mod names;
 mod preparation;

@@ -16,7 +16,7 @@ use crate::node::untyped::machine::DynMachine;
 use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
 use crate::types::ReplicaId;
 
-use super::errors::{ErrorBuilder, explain, full};
+use super::errors::{Reason, ErrorBuilder, explain, full};
 use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
 impl<S: 'static> BackupServiceImpl<S> {
@@ -147,11 +147,11 @@ impl Target {
 }
 
 fn refused(text: impl Into<String>) -> Status {
-    ErrorBuilder::new(Code::FailedPrecondition, "Refused").status(text)
+    ErrorBuilder::new(Code::FailedPrecondition, Reason::Refused).status(text)
 }
 
 fn restoring(text: &str) -> Status {
-    ErrorBuilder::new(Code::Aborted, "Restoring").for_now().status(text)
+    ErrorBuilder::new(Code::Aborted, Reason::Restoring).for_now().status(text)
 }
 
 fn founding_failure(error: &RestoreError) -> Status {
@@ -166,7 +166,7 @@ fn founding_failure(error: &RestoreError) -> Status {
         }
         _ => {
             tracing::error!(%error, "restore failed");
-            ErrorBuilder::new(Code::Internal, "Directory").for_now().status(
+            ErrorBuilder::new(Code::Internal, Reason::Directory).for_now().status(
                 "nothing was done: the restored directory cannot be created in or beside the data directory; see \
                  the log of the node",
             )

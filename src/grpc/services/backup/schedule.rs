@@ -7,13 +7,11 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, Compression};
-use crate::grpc::details::detail;
-use crate::proto::BackupFailed;
 use crate::snapshot::CopyAttempts;
 use crate::types::Micros;
 
 use super::attempt::Attempt;
-use super::errors::internal;
+use super::errors::{Reason, internal};
 use super::{BackupServiceImpl, Trigger, blocking};
 
 /// Longest interval between two checks whether a backup is due.
@@ -75,7 +73,7 @@ impl Retries {
             self.attempts = CopyAttempts::starting_at(self.first_pause);
             return None;
         };
-        let is_too_large = detail::<BackupFailed>(failure).is_some_and(|failed| failed.reason == "TooLarge");
+        let is_too_large = Reason::TooLarge.is_in(failure);
         let free = self.free.filter(|_| !is_too_large);
         Some(Duration::from_micros(self.attempts.fail(self.now(), free)))
     }

@@ -15,7 +15,7 @@ use crate::grpc::server::audit::Audit;
 use crate::proto::{SnapshotChunk, StreamSnapshotRequest};
 use crate::types::Limit;
 
-use super::errors::{ErrorBuilder, damaged};
+use super::errors::{Reason, ErrorBuilder, damaged};
 use super::job::silent;
 use super::space::Trigger;
 use super::{BackupServiceImpl, acquire, blocking, invalid, parse_id};
@@ -258,7 +258,7 @@ impl Arriving {
         }
         if chunk.crc32 != crc32fast::hash(&chunk.data) {
             let why = format!("the chunk at {} does not match its checksum", self.at);
-            let failed = ErrorBuilder::new(Code::DataLoss, "Damaged").of(&self.id);
+            let failed = ErrorBuilder::new(Code::DataLoss, Reason::Damaged).of(&self.id);
             return Err(failed.for_now().status(format!("{why}; send it again")));
         }
         Ok(())

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::backup::{BackupError, Listed, Sum};
 use crate::state_machine::StateMachine;
 
-use super::errors::ErrorBuilder;
+use super::errors::{Reason, ErrorBuilder};
 use super::space::Trigger;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
@@ -87,7 +87,7 @@ impl<S: 'static> BackupServiceImpl<S> {
 
         let idle_timeout = self.idle_timeout;
         let late = |_: Elapsed| {
-            let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
+            let failed = ErrorBuilder::new(Code::DeadlineExceeded, Reason::Silent).for_now();
             let seconds = idle_timeout.as_secs_f32();
             failed.status(format!("no chunk came for {seconds} s; upload the file again"))
         };
