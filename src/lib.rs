@@ -182,7 +182,7 @@ pub use state_machine::{
     StateMachine,
 };
 #[doc(inline)]
-pub use types::{Limit, LogId, LogIndex, NodeId, Term};
+pub use types::{AdviceKind, Limit, LogId, LogIndex, NodeId, Term};
 pub use wal::LogStorage;
 
 #[cfg(feature = "grpc")]

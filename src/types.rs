@@ -1,5 +1,6 @@
 //! Basic types: ids of nodes and clusters, terms, log positions, entries.
 
+mod advice;
 mod limit;
 pub(crate) mod random;
 mod term_runs;
@@ -14,6 +15,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
+pub use advice::AdviceKind;
 pub use limit::Limit;
 pub(crate) use term_runs::TermRuns;
 pub(crate) use timing::{Backoff, Timeouts};

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use super::features::Versions;
 use super::interface::{BootstrapMembers, PeerHello};
 use super::message::{Found, FoundReply, FoundStatus, Message};
-use super::{AdviceSubject, AppendSource, Configuration, EntrySummary, MemberInfo, Output, RaftCore, RaftRole};
-use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
+use super::{AppendSource, Configuration, EntrySummary, MemberInfo, Output, RaftCore, RaftRole};
+use crate::types::{AdviceKind, HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
 
 /// Election timeouts after a leader's heartbeat for which a blank node counts as added. They outlast an election.
 const ADDED_TIMEOUTS: Timeouts = Timeouts(5);
@@ -49,7 +49,7 @@ impl RaftCore {
     /// Keeps this node out of every founding for this reason, or lets it take part.
     pub(crate) fn set_abstention(&mut self, why: Option<String>) {
         if why.is_none() {
-            self.last_advice.forget(AdviceSubject::LeftOut);
+            self.last_advice.take_if(|(kind, _)| *kind == AdviceKind::LeftOut);
         }
         self.bootstrap.abstention = why;
     }
@@ -168,7 +168,7 @@ impl RaftCore {
              again",
             self.hard.term
         );
-        self.advise(AdviceSubject::Founding, text, out);
+        self.advise(AdviceKind::Founding, text, out);
     }
 
     /// Says why a blank node stays so. If its peers belong to a cluster, most likely its directory was wiped.
@@ -180,13 +180,13 @@ impl RaftCore {
         if let Some(member) = self.connected_peer(|hello| !hello.blank) {
             self.advise_left_out(now, member, out);
         } else if let Some(why) = self.bootstrap.abstention.clone() {
-            self.advise(AdviceSubject::LeftOut, why, out);
+            self.advise(AdviceKind::LeftOut, why, out);
         } else if let Some(node) = self.connected_peer(|hello| hello.abstains) {
             let text = format!(
                 "no cluster is founded, because node {node} may have a backup of this cluster. The status of that \
                  node says how to restore it, and how to begin anew"
             );
-            self.advise(AdviceSubject::LeftOut, text, out);
+            self.advise(AdviceKind::LeftOut, text, out);
         }
     }
 
@@ -200,7 +200,7 @@ impl RaftCore {
     pub(super) fn note_added(&mut self, now: Micros) {
         self.bootstrap.added_until = now + ADDED_TIMEOUTS * self.settings.election_timeout_max;
         // The advice is due again if the node is removed while it is still blank.
-        self.last_advice.forget(AdviceSubject::LeftOut);
+        self.last_advice.take_if(|(kind, _)| *kind == AdviceKind::LeftOut);
     }
 
     fn advise_left_out(&mut self, now: Micros, member: NodeId, out: &mut Vec<Output>) {
@@ -213,7 +213,7 @@ impl RaftCore {
              new, add it as a member, or wait if the cluster is being created right now",
             self.me.node
         );
-        self.advise(AdviceSubject::LeftOut, text, out);
+        self.advise(AdviceKind::LeftOut, text, out);
     }
 
     pub(super) fn advise_if_seeded_twice(&mut self, out: &mut Vec<Output>) {
@@ -221,7 +221,7 @@ impl RaftCore {
             let text = "this node was seeded, but does not lead because its list has a lower id: if another node was \
                         seeded too, start this one with an empty data directory and `join = true` \
                         (`Cluster::joining`), and add it there; otherwise only set `join = true`";
-            self.advise(AdviceSubject::Founding, text.to_owned(), out);
+            self.advise(AdviceKind::Founding, text.to_owned(), out);
         }
     }
 
@@ -352,7 +352,7 @@ impl RaftCore {
              directories and start again; otherwise use `replace` for that node",
             peer.node
         );
-        self.advise(AdviceSubject::Founding, text, out);
+        self.advise(AdviceKind::Founding, text, out);
     }
 
     fn advise_incomplete(&mut self, node: NodeId, out: &mut Vec<Output>) {
@@ -360,6 +360,6 @@ impl RaftCore {
             "the cluster was not created: node {node} has another data directory than when this began; \
              nothing was committed, so delete this data directory and start again"
         );
-        self.advise(AdviceSubject::Founding, text, out);
+        self.advise(AdviceKind::Founding, text, out);
     }
 }

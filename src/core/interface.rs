@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::change::Change;
 use super::configuration::Configuration;
 use super::message::{AppendEntries, Class, Message, SnapshotChunk, SnapshotOffer, SnapshotStatus};
-use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
+use crate::types::{AdviceKind, HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
 /// The settings of a replica. All times in microseconds.
 #[derive(Clone, Debug)]
@@ -475,7 +475,7 @@ pub enum Event {
         digests: Vec<(NodeId, u128)>,
     },
     /// A condition that an operator should know of; the text says what to do.
-    Advice(String),
+    Advice(AdviceKind, String),
     /// The replica failed and must stop.
     Fatal(String),
 }

@@ -11,9 +11,10 @@
 //! them, enters the highest term and treats its vote in it as spent. Only then is the floor stored: after a crash the
 //! replica finds [`LogId::VOTE_LOST`] in its place, and asks again.
 
+use super::Event;
 use super::message::{Message, VoteReply, VoteRequest};
-use super::{AdviceSubject, Output, RaftCore};
-use crate::types::{LogId, LogIndex, Micros, ReplicaId};
+use super::{Output, RaftCore};
+use crate::types::{AdviceKind, LogId, LogIndex, Micros, ReplicaId};
 
 /// The round of the requests for terms. No campaign reaches it.
 const SURVEY_ROUND: u64 = u64::MAX;
@@ -46,7 +47,7 @@ impl RaftCore {
              an older copy. It neither votes nor counts until it has caught up and all other voters have answered",
             acknowledged.index
         );
-        self.advise_each_time(AdviceSubject::Repair, text, out);
+        out.push(Output::Event(Event::Advice(AdviceKind::Repair, text)));
     }
 
     /// The other voters whose terms this replica still has to learn.
@@ -104,7 +105,7 @@ impl RaftCore {
                  so start that node, or replace it",
                 voter.node
             );
-            self.advise(AdviceSubject::Repair, text, out);
+            self.advise(AdviceKind::Repair, text, out);
             return false;
         }
         if self.hard.voted_for.node == 0 {

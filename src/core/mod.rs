@@ -126,10 +126,9 @@ pub use interface::{
 };
 pub use message::*;
 
+use crate::types::AdviceKind;
 use crate::types::random::Random;
 use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId};
-pub(crate) use advice::AdviceSubject;
-use advice::LastAdvice;
 #[cfg(feature = "grpc")]
 pub(crate) use advice::REMOVED;
 use bootstrap::Bootstrap;
@@ -214,7 +213,7 @@ pub struct RaftCore {
     /// The progress of creating the cluster. None of it is stored.
     bootstrap: Bootstrap,
     /// What the operator was told last. It is not stored.
-    last_advice: LastAdvice,
+    last_advice: Option<(AdviceKind, String)>,
     /// The nodes that have connected or were led, members or not; none is ever removed. A leader has one for each of
     /// `others`, whose `match_index` lies within its log. In other roles only what concerns the streams is current.
     peers: BTreeMap<NodeId, Peer>,
@@ -309,7 +308,7 @@ impl RaftCore {
             campaign: Campaign::default(),
             stretch: Stretch::default(),
             bootstrap: Bootstrap::new(bootstrap),
-            last_advice: LastAdvice::default(),
+            last_advice: None,
             peers: BTreeMap::new(),
             reads: Reads::default(),
             transfer: Transfer::default(),

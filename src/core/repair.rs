@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 
 use super::message::{Class, ReadIndexReply, ReplicaState};
 use super::peer::Peer;
-use super::{AdviceSubject, Output, RaftCore};
-use crate::types::{LogId, NodeId, ReplicaId, Term, WriteId};
+use super::{Output, RaftCore};
+use crate::types::{AdviceKind, LogId, NodeId, ReplicaId, Term, WriteId};
 
 /// The state of a repair.
 #[derive(Clone, Debug, Default)]
@@ -194,7 +194,7 @@ impl RaftCore {
     pub(super) fn advise_repair(&mut self, out: &mut Vec<Output>) {
         let text = "the log of this replica is under repair: it does not vote until it has caught up \
                     with a leader, which the other voters must elect without it";
-        self.advise(AdviceSubject::Repair, text.to_owned(), out);
+        self.advise(AdviceKind::Repair, text.to_owned(), out);
     }
 }
 

@@ -17,7 +17,6 @@ use super::apply::state_view::StateView;
 use super::apply::store_views::Opened;
 use super::clock::Clock;
 use super::events::{EventSink, NodeEvent};
-use super::findings::{Check, Finding};
 use super::footprint::Footprint;
 use super::inbox::{Inbox, Request};
 use super::metrics::leases::LeaseMetrics;
@@ -28,7 +27,7 @@ use super::panics::guarded;
 use super::proposal::envelope::{check_fits_log, encode};
 use super::proposal::forwarded::ForwardedProposals;
 use super::proposal::pending::{PendingProposal, PendingProposals, Reply};
-use super::status::{NodeView, PublishedStatus, Retried, Stale};
+use super::status::{NodeView, PublishedStatus, Stale};
 use super::untyped::info::MachineInfo;
 use super::untyped::response::AnyResponse;
 #[cfg(feature = "grpc")]
@@ -108,8 +107,7 @@ pub(crate) struct NodeContext {
     pub(super) links: LinkQualities,
     /// The network of a test cluster. Fixed.
     pub(super) hub: Option<InProcessHub>,
-    /// The status, which the driver writes. The applier adds its findings and the failures that it retries, and a
-    /// handle adds advice about limits.
+    /// The status, which the driver writes. Any thread may add advice.
     published: Mutex<PublishedStatus>,
     /// The applied state and its index, which the applier writes. Readers make views in it, and they and the driver
     /// note there what they wait for.
@@ -354,34 +352,6 @@ impl NodeContext {
         if self.view.reached().set_driver_waits(behind, applied) {
             self.inbox.request_turn();
         }
-    }
-
-    /// Shows in the status why `work` has failed, until [`clear_failure`](Self::clear_failure).
-    pub(super) fn show_failure(&self, work: Retried, why: &str) {
-        self.published().retried.insert(work, format!("{work}: {why}"));
-    }
-
-    pub(super) fn clear_failure(&self, work: Retried) {
-        self.published().retried.remove(&work);
-    }
-
-    /// Shows the latest result of a check in the status. A new finding is also logged, counted and sent as an event.
-    pub(super) fn advise(&self, check: Check, finding: Option<Finding>) {
-        let Some(finding) = finding else {
-            return self.published().findings.end(check);
-        };
-
-        let is_new = self.published().findings.get(check) != Some(&finding);
-        if is_new {
-            self.advise_each_time(check, finding);
-        }
-    }
-
-    /// Shows, logs, counts and sends a finding, even if the status has it already.
-    pub(super) fn advise_each_time(&self, check: Check, finding: Finding) {
-        let text = finding.to_string();
-        self.published().findings.set(check, finding);
-        self.emit(NodeEvent::Advice(text));
     }
 
     pub(super) fn takes_fingerprints(&self) -> bool {

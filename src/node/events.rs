@@ -8,7 +8,7 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::concurrency::lock;
 use crate::core::Configuration;
 use crate::error::{ChangeError, TransferError};
-use crate::types::{LogId, LogIndex, NodeId, ReplicaId, Term};
+use crate::types::{AdviceKind, LogId, LogIndex, NodeId, ReplicaId, Term};
 
 /// Events that are kept for a slow listener.
 pub(crate) const KEPT: usize = 256;
@@ -102,8 +102,14 @@ pub enum NodeEvent {
         /// it was.
         seconds: i64,
     },
-    /// An operator has to do something.
-    Advice(String),
+    /// [Advice](super::NodeStatus::advice_by_kind) has begun, changed or ended. The running figures in the texts of
+    /// `Behind` and `FollowerStalls` do not count as changes.
+    AdviceChanged {
+        /// What the advice is about.
+        kind: AdviceKind,
+        /// What an operator has to do, or `None` if the cause has ended.
+        text: Option<String>,
+    },
     /// The state machine has stopped, because it cannot apply an entry or its state differs from a quorum's. The node
     /// still replicates.
     StateMachineStopped {
@@ -168,7 +174,8 @@ impl NodeEvent {
             ),
             Self::PeerUp { node: peer } => tracing::debug!(node, peer, "a peer is up"),
             Self::PeerDown { node: peer } => tracing::debug!(node, peer, "a peer is down"),
-            Self::Advice(text) => tracing::warn!(node, "{text}"),
+            Self::AdviceChanged { kind, text: Some(text) } if kind.is_warning() => tracing::warn!(node, "{text}"),
+            Self::AdviceChanged { .. } => {}
             Self::StateMachineStopped { index, why } => {
                 tracing::error!(node, index, why, "the state machine has stopped");
             }

@@ -179,8 +179,7 @@ impl<S> RaftNode<S> {
     /// Shows in the status that the state is close to its limits, or ends that advice.
     #[cfg(feature = "conveyor")]
     pub(crate) fn advise_of_limits(&self, advice: Option<String>) {
-        use super::findings::{Check, Finding};
-        self.context().advise(Check::Limits, advice.map(Finding::NearLimits));
+        self.context().advise(crate::types::AdviceKind::NearLimits, advice);
     }
 
     pub(crate) fn transport(&self) -> Option<&TransportObserver> {

@@ -7,6 +7,7 @@
 // `event_loop`, the rest in `threads`.
 
 pub(crate) mod addresses;
+mod advice;
 pub(crate) mod apply;
 pub(crate) mod clock;
 pub(crate) mod context;
@@ -14,7 +15,6 @@ pub(crate) mod driver;
 mod event_loop;
 mod events;
 mod facts;
-mod findings;
 pub(crate) mod footprint;
 pub(crate) mod handle;
 mod health;

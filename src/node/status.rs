@@ -5,13 +5,12 @@ mod proto;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::findings::{Finding, Findings};
 use super::versions::MemberSupport;
 use crate::core::{Configuration, Fitness, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
 use crate::proto::{StatusResponse, UpgradeStatus};
 use crate::quic::PeerTransport;
-use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
+use crate::types::{AdviceKind, ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 
 /// Another member, as a node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,8 +60,10 @@ pub struct NodeStatus {
     pub log_time_us: Micros,
     /// The other members; while the node has no configuration, the other nodes of its settings.
     pub peers: Vec<PeerStatus>,
-    /// What an operator has to do, if anything.
+    /// What an operator has to do, if anything: the texts of `advice_by_kind`, joined by semicolons.
     pub advice: Option<String>,
+    /// The same by kind. The wording may change between releases, so let programs decide by the kinds.
+    pub advice_by_kind: BTreeMap<AdviceKind, String>,
     /// Why the replica has failed, if it has.
     pub failure: Option<String>,
     /// The progress of the copies of a store that the node is sending, receiving or importing, as text for an operator.
@@ -184,21 +185,6 @@ impl ReportedAdvice<'_> {
     }
 }
 
-/// Work that the node repeats if it fails. No caller sees the error, so the status shows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(crate) enum Retried {
-    #[error("the state machine's timers do not run")]
-    Timers,
-    #[error("the store cannot write, and this node tries again for up to ten minutes")]
-    Store,
-    #[error("{NO_SNAPSHOT_ADVICE}")]
-    Snapshot,
-    #[error("the store could not be exported for a peer")]
-    Export,
-    #[error("the leader's snapshot could not be restored")]
-    Restore,
-}
-
 /// How a node compares with its leader, for its probes.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(not(feature = "grpc"), allow(dead_code))]
@@ -238,18 +224,10 @@ pub(crate) struct PublishedStatus {
     pub(crate) support: MemberSupport,
     /// While there is no configuration, the nodes that are dialled.
     pub(crate) awaited: Vec<PeerStatus>,
-    /// Why this node is slow, while it is. The status adds that to the advice.
-    pub(crate) slow: Option<String>,
     pub(crate) fitness: Fitness,
-    /// Sentences about members that make no progress, which the status adds to the advice.
-    pub(crate) stalls: Vec<String>,
-    /// Sentences about exports that cannot go on, which the status adds too.
-    pub(crate) copy_troubles: Vec<String>,
     pub(crate) copy_progress: Option<String>,
-    /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
-    pub(crate) retried: BTreeMap<Retried, String>,
-    /// What the core, the driver and the checks of the state have found, which is advice too.
-    pub(crate) findings: Findings,
+    /// Only `NodeContext::advise` writes it.
+    pub(crate) advice: BTreeMap<AdviceKind, String>,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
@@ -278,15 +256,7 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let sentences = self.copy_troubles.iter().chain(&self.stalls).chain(&self.slow).chain(self.retried.values());
-        let all: Vec<_> = self
-            .findings
-            .of_cluster()
-            .map(Finding::to_string)
-            .chain(sentences.cloned())
-            .chain(self.findings.of_state().map(Finding::to_string))
-            .collect();
-        (!all.is_empty()).then(|| all.join("; "))
+        self.advice.values().cloned().reduce(|first, next| format!("{first}; {next}"))
     }
 
     pub(crate) fn leader_hint(&self) -> LeaderHint {

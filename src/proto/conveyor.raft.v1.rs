@@ -1261,6 +1261,8 @@ pub struct StatusResponse {
     /// What the operator should do, if the node waits for one.
     #[prost(string, optional, tag = "18")]
     pub advice: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "30")]
+    pub advice_kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Why the replica has failed; it must be restarted then.
     #[prost(string, optional, tag = "19")]
     pub failure: ::core::option::Option<::prost::alloc::string::String>,

@@ -2,7 +2,7 @@
 
 use super::workload::Workload;
 use super::world::{Event, World, process_on};
-use crate::types::{Micros, NodeId};
+use crate::types::{AdviceKind, Micros, NodeId};
 
 /// The period of a processor limit. It is short enough for heartbeats to leave in time.
 const THROTTLE_PERIOD: Micros = 50_000;
@@ -61,7 +61,7 @@ impl<W: Workload> World<W> {
 
         let has_noticed = |world: &Self| {
             let process = process_on(&world.hosts, node);
-            process.is_some_and(|(_, process)| process.context.published().slow.is_some())
+            process.is_some_and(|(_, process)| process.context.published().advice.contains_key(&AdviceKind::Slow))
         };
         if !self.run(self.now + DETECTION_TIME, has_noticed)? {
             return Err(format!("slow_leader: node {node} does not notice: {}", self.roles()));

@@ -113,7 +113,7 @@ impl World {
             Event::StatesDiffer { index, .. } => {
                 self.say(&format!("{node} sees states that differ at {index}"));
             }
-            Event::Advice(text) => self.say(&format!("{node} advises: {text}")),
+            Event::Advice(_, text) => self.say(&format!("{node} advises: {text}")),
             Event::Fatal(text) => self.say(&format!("{node} stops for good: {text}")),
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use conveyor_raft::{Change, Cluster, MembersError, NodeEvent, NodeId, RaftNode, RouterStateMachine};
+use conveyor_raft::{AdviceKind, Change, Cluster, MembersError, NodeEvent, NodeId, RaftNode, RouterStateMachine};
 
 use crate::common::advice::has_no_advice;
 use crate::common::clusters::{Places, builder, patient, until};
@@ -125,8 +125,7 @@ async fn an_address_from_the_list_raises_no_event_if_the_host_stores_another() {
     advises(&second, &format!("stored at {}", places.address(2))).await;
     second.shutdown().await;
     while let Ok(event) = events.next().await {
-        let is_about_it = matches!(&event, NodeEvent::Advice(text) if text.contains(&inner));
-        assert!(!is_about_it, "{event:?}");
+        assert!(!matches!(event, NodeEvent::AdviceChanged { kind: AdviceKind::OwnAddress, .. }), "{event:?}");
     }
     first.shutdown().await;
 }

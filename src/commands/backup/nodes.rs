@@ -6,12 +6,12 @@ use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::grpc::services::backup::errors::Reason;
 use crate::backup::BackupId;
 use crate::commands::balancer::connect_to_all;
 use crate::commands::client::{Client, answer, failure_of, may_have_effect, read};
 use crate::commands::output::note;
 use crate::grpc::certainty;
+use crate::grpc::services::backup::errors::Reason;
 use crate::proto::backup_client::BackupClient;
 use crate::proto::{
     CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,

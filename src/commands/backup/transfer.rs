@@ -13,11 +13,11 @@ use tonic::transport::Channel;
 
 use super::part::Part;
 use super::{nodes, show};
-use crate::grpc::services::backup::errors::Reason;
 use crate::client::{ClientError, UploadOptions, upload_backup};
 use crate::commands::client::{Client, ClientArgs, failure, read, unread};
 use crate::commands::output::{self, count, note, say};
 use crate::grpc::detail;
+use crate::grpc::services::backup::errors::Reason;
 use crate::proto::backup_client::BackupClient;
 use crate::proto::{BackupFailed, SnapshotChunk, StreamSnapshotRequest};
 use crate::server::failure::{Context, Exit, Failure};

@@ -12,12 +12,12 @@ use progress::{Progress, until_stalled};
 use tokio::task::JoinSet;
 use view::{look, look_again, show, statuses};
 
-use crate::grpc::services::membership::BUSY;
 use crate::client::ClientError;
 use crate::commands::client::{Client, ClientArgs};
 use crate::commands::output::{self, note, say};
 use crate::commands::status::why_unreached;
 use crate::grpc::detail;
+use crate::grpc::services::membership::BUSY;
 use crate::node::ReportedAdvice;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_change::Change;

@@ -52,7 +52,7 @@ fn offers(one: &Script) -> Vec<NodeId> {
 }
 
 fn advised(one: &Script) -> bool {
-    let advice = |event: &Event| matches!(event, Event::Advice(_));
+    let advice = |event: &Event| matches!(event, Event::Advice(..));
     one.events().iter().any(advice)
 }
 
@@ -211,7 +211,7 @@ fn a_member_does_not_advise_to_delete_what_may_be_committed() {
     assert_eq!(offer(&mut one, replica(1), 3), FoundStatus::Stored);
     greet(&mut one, other_life(3), true);
     let said = one.events().into_iter().find_map(|event| match event {
-        Event::Advice(text) => Some(text),
+        Event::Advice(_, text) => Some(text),
         _ => None,
     });
     let said = said.expect("it says something");
@@ -557,7 +557,7 @@ fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
         }
 
         assert_eq!(two.core.is_leader(), leads);
-        let advises = |event: &Event| matches!(event, Event::Advice(text) if text.contains("seeded"));
+        let advises = |event: &Event| matches!(event, Event::Advice(_, text) if text.contains("seeded"));
         assert_eq!(two.events().iter().any(advises), !leads);
     }
 }

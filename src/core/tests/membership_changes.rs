@@ -412,7 +412,7 @@ fn a_removed_replica_gets_no_vote_and_gives_advice() {
     let mut told = super::support::script::reject(2, asked, 2);
     told.reason = VoteReason::NoVoter;
     one.tell(2, Message::PreVoteReply(told));
-    let advice = |event: &Event| matches!(event, Event::Advice(text) if text.contains("removed"));
+    let advice = |event: &Event| matches!(event, Event::Advice(_, text) if text.contains("removed"));
     assert!(one.events().iter().any(advice));
 }
 
@@ -424,7 +424,7 @@ fn each_advice_is_given_once() {
     four.time_out();
     let advice = |four: &Script| {
         let text = |event: Event| match event {
-            Event::Advice(text) => Some(text),
+            Event::Advice(_, text) => Some(text),
             _ => None,
         };
         four.events().into_iter().filter_map(text).collect::<Vec<_>>()

@@ -96,7 +96,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
     assert!(!reply.accepted);
 
     assert_eq!(two.core.hard_state(), before, "no vote, no term");
-    let advised = |event: &Event| matches!(event, Event::Advice(text) if text.contains("repair"));
+    let advised = |event: &Event| matches!(event, Event::Advice(_, text) if text.contains("repair"));
     assert!(two.events().iter().any(advised), "the operator is informed");
 }
 
@@ -231,7 +231,7 @@ fn a_refusal_by_a_replica_under_repair_is_no_removal() {
     reply.state = ReplicaState::Repairing;
     one.tell(2, Message::VoteReply(reply));
     assert_eq!(one.core.role(), RaftRole::Candidate);
-    let advised = |event: &Event| matches!(event, Event::Advice(_));
+    let advised = |event: &Event| matches!(event, Event::Advice(..));
     assert!(!one.events().iter().any(advised), "no node was removed");
 }
 

@@ -26,10 +26,9 @@ use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::{Outcome, PendingProposal};
 use crate::node::proposal::trace::{self, Trace};
-use crate::node::status::Retried;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{Changes, Frozen, StateMachine, StoreError, replaying};
-use crate::types::{EntryKind, LogId, LogIndex, Micros};
+use crate::types::{AdviceKind, EntryKind, LogId, LogIndex, Micros};
 
 /// Capacity for changes that is kept for the next entries, bytes. It holds a batch of large commands, for each of which
 /// the buffers would otherwise grow again.
@@ -351,10 +350,10 @@ impl<S: StateMachine> Applier<S> {
     /// A failure does not end the replica: the state is intact, and each new leader would fail in the same way.
     fn run_timers(&self, machine: &mut S, time_us: Micros) {
         let Err(why) = self.propose_due(machine, time_us) else {
-            return self.context.clear_failure(Retried::Timers);
+            return self.context.advise(AdviceKind::TimersFail, None);
         };
-        tracing::error!(node = self.context.me.node, %why, "{}", Retried::Timers);
-        self.context.show_failure(Retried::Timers, &why.to_string());
+        tracing::error!(node = self.context.me.node, %why, "the state machine's timers do not run");
+        self.context.advise(AdviceKind::TimersFail, format!("the state machine's timers do not run: {why}"));
     }
 
     fn propose_due(&self, machine: &mut S, time_us: Micros) -> Result<(), StoreError> {

@@ -5,7 +5,6 @@ use std::io::{self, BufReader, Read};
 
 use super::memory::Memory;
 use super::within_memory::WithinMemory;
-use crate::node::findings::Finding;
 use crate::node::panics::guarded;
 use crate::snapshot::Pace;
 use crate::state_machine::{Fingerprint, SerdeState, Unreadable};
@@ -14,6 +13,14 @@ use crate::state_machine::{Fingerprint, SerdeState, Unreadable};
 const SCALAR_BYTES: u64 = 128;
 /// Bytes that are read between two looks whether the node stops.
 const BUFFER: usize = 64 << 10;
+
+/// The check was skipped.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the newest snapshot was not read back, because there is not enough memory for a second copy of the state: \
+     add memory, or turn the check off with `NodeBuilder::read_back_snapshots`"
+)]
+pub(crate) struct NoMemory;
 
 /// Returns `None` if the node stops, if it `is_cancelled`, or if `Serialize` fails, which the next snapshot reports.
 pub(super) fn fingerprint(
@@ -52,7 +59,7 @@ impl ReadBack {
         seek_to_state: fn(&mut R) -> io::Result<()>,
         len: u64,
         pace: &mut Pace,
-    ) -> io::Result<Option<Finding>> {
+    ) -> io::Result<Option<NoMemory>> {
         let before = fingerprint(&*state, pace, || false);
         let needed = len + before.as_ref().map_or(0, |found| found.scalars) * SCALAR_BYTES;
         // A collection that grows holds its old and its new table for a moment.
@@ -96,10 +103,10 @@ impl ReadBack {
     }
 
     /// A lack of memory lets no snapshot pass after one that could not be used.
-    fn skip(&self) -> io::Result<Option<Finding>> {
+    fn skip(&self) -> io::Result<Option<NoMemory>> {
         match &self.unreadable {
             Some(why) => Err(io::Error::other(why.clone())),
-            None => Ok(Some(Finding::NoMemory)),
+            None => Ok(Some(NoMemory)),
         }
     }
 }

@@ -11,12 +11,11 @@ use bytes::Bytes;
 
 use super::digests::StateHashes;
 use super::memory::Memory;
-use super::read_back::{ReadBack, fingerprint};
+use super::read_back::{NoMemory, ReadBack, fingerprint};
 use super::replica_error::LoadError;
 use super::replica_state::{FrozenReplica, FrozenState};
 use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
-use crate::node::findings::Finding;
 use crate::snapshot::{
     Export, ImportNeedsRoom, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead, SnapshotSum,
     StoredSnapshot, Taken, check_reserve,
@@ -86,7 +85,7 @@ pub(crate) enum SnapshotEvent {
     /// A fingerprint was taken, or could not be.
     Fingerprinted(Option<StateHashes>),
     /// The snapshot that is being written may be used, with this advice.
-    ReadBack(Option<Finding>),
+    ReadBack(Option<NoMemory>),
     /// The applier has synced the store at this entry and log time.
     Synced(LogId, Micros),
     /// The applier has taken a view of the store.

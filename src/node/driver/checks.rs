@@ -6,11 +6,9 @@ use super::{Cause, DUE_INTERVAL, Driver, Now, STATUS_INTERVAL};
 use crate::core::Input;
 use crate::network::{LinkQuality, RaftNetwork};
 use crate::node::apply::applier::ApplyJob;
-use crate::node::findings::Check;
 use crate::node::health::PauseChange;
 use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::node::status::Retried;
-use crate::types::{EntryKind, Micros};
+use crate::types::{AdviceKind, EntryKind, LogIndex, Micros};
 use crate::wal::Medium;
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -57,6 +55,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
 
         self.check_progress(now, elapsed);
+        self.context.refresh_advice();
         self.check_pause(now, elapsed);
         self.health.slow_syncs.check(&self.core, now.mono);
         self.health.slow_commits.check(&self.core, self.proposals.uncommitted.is_empty(), now.mono);
@@ -64,9 +63,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn compare_states(&mut self, now: Now) {
-        // A node that is alone makes no digests in its pauses, so no agreement would end this finding.
-        if self.core.is_only_member() {
-            self.context.advise(Check::States, None);
+        // A node that is alone makes no digests in its pauses, so no agreement would end this advice.
+        let has_ended = |at: &mut LogIndex| *at <= self.core.agreed_digest_index() || self.core.is_only_member();
+        if self.health.states_differ_at.take_if(has_ended).is_some() {
+            self.context.advise(AdviceKind::StatesDiffer, None);
         }
 
         let facts = facts!(self, now);
@@ -109,7 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.context.pending.abandon_after(self.core.commit());
         }
         if !self.core.is_leader() {
-            self.context.clear_failure(Retried::Timers);
+            self.context.advise(AdviceKind::TimersFail, None);
         }
 
         if contact.was_away {

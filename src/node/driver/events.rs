@@ -8,10 +8,9 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
-use crate::node::findings::{Check, Finding};
 use crate::node::inbox::Request;
 use crate::node::status::PublishedStatus;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{AdviceKind, LogIndex, NodeId};
 use crate::wal::Medium;
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -61,12 +60,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.check_own_address();
                 self.dial();
             }
-            Event::Advice(text) => {
-                let subject = self.core.advice_subject();
-                self.context.advise_each_time(Check::Core, Finding::Core { subject, text });
+            Event::Advice(kind, text) => {
+                self.context.advise(kind, text);
+                self.context.end_core_advice(Some(kind));
             }
             Event::Diverged { index, own, agreed } => report_divergence(&self.context, index, own, agreed),
-            Event::StatesDiffer { index, digests } => report_different_states(&self.context, index, digests),
+            Event::StatesDiffer { index, digests } => {
+                self.health.states_differ_at = Some(index);
+                report_different_states(&self.context, index, &digests);
+            }
             Event::Fatal(text) => self.failed(text),
         }
     }
@@ -124,7 +126,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let has_ended = self.core.abstains() && why.is_none();
         self.core.set_abstention(why);
         if has_ended {
-            self.context.advise(Check::Core, None);
+            self.context.end_core_advice(None);
             self.announce_facts();
         }
     }
@@ -190,7 +192,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.stopping = self.stopping;
             published.disk_full = self.log.refuses_entries();
             published.disk_stalls = self.health.disk.stalls();
-            published.findings.note_agreement(self.core.agreed_digest_index());
             published.failure.clone_from(&self.failure);
             self.publish_peers(now, &mut published);
 
@@ -226,9 +227,16 @@ fn report_divergence(context: &NodeContext, index: LogIndex, own: u128, agreed: 
     tracing::error!(node, index, own, agreed, "state digest differs from the quorum's");
 }
 
-fn report_different_states(context: &NodeContext, index: LogIndex, digests: Vec<(NodeId, u128)>) {
+/// No automatic repair would be safe: an operator has to find out which state is right.
+fn report_different_states(context: &NodeContext, index: LogIndex, digests: &[(NodeId, u128)]) {
     context.metrics.digest_mismatches.increment(1);
-    let finding = Finding::StatesDiffer { index, digests };
-    tracing::error!(node = context.me.node, "{finding}");
-    context.published().findings.set(Check::States, finding);
+    let all: Vec<_> = digests.iter().map(|(node, digest)| format!("node {node} has {digest:032x}")).collect();
+    let text = format!(
+        "the states of the members differ at index {index} and no majority agrees ({}): start any voter that is down, \
+         and run the same program on all. Only if they still differ then, find out which is right and `replace` the \
+         wrong one",
+        all.join(", ")
+    );
+    tracing::error!(node = context.me.node, "{text}");
+    context.advise(AdviceKind::StatesDiffer, text);
 }

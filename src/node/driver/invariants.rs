@@ -1,6 +1,8 @@
 //! What has to be true after every turn: the status, the events, the log and the driver's own memory agree with the
 //! core. The simulator and the tests in virtual time check it.
 
+use std::collections::BTreeSet;
+
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
@@ -8,10 +10,9 @@ use super::consistency::first_false;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
-use crate::node::findings::{Check, Finding};
 use crate::node::snapshots::SnapshotObserver;
 use crate::node::status::SnapshotCounters;
-use crate::types::{LogId, LogIndex, Micros, Term};
+use crate::types::{AdviceKind, LogId, LogIndex, Micros, Term};
 use crate::wal::Medium;
 
 /// Follows one driver from turn to turn.
@@ -34,7 +35,7 @@ struct Heard {
     configured: LogIndex,
     disk_stalls: bool,
     failed: bool,
-    advice: Vec<String>,
+    advice: BTreeSet<AdviceKind>,
     taken: u64,
     installed: u64,
     /// The lowest index that was dropped in this turn.
@@ -61,7 +62,8 @@ impl Heard {
             NodeEvent::StateMachineStopped { .. } => {
                 return !std::mem::replace(&mut self.failed, true);
             }
-            NodeEvent::Advice(ref text) => self.advice.push(text.clone()),
+            NodeEvent::AdviceChanged { kind, text: Some(_) } => _ = self.advice.insert(kind),
+            NodeEvent::AdviceChanged { kind, text: None } => return self.advice.remove(&kind),
             NodeEvent::Failed(_) => self.failed = true,
             _ => {}
         }
@@ -76,7 +78,7 @@ impl DriverObserver {
             events: driver.context.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
-                advice: driver.context.published().findings.of_cluster().map(Finding::to_string).collect(),
+                advice: driver.context.published().advice.keys().copied().collect(),
                 ..Heard::default()
             },
             before: (driver.core.last(), SnapshotCounters::default()),
@@ -156,13 +158,10 @@ impl DriverObserver {
             || counters.installed > before.installed;
         let truncated = heard.truncated.is_some_and(|from| from <= last.index);
 
-        // The core's advice ends with a repair. The finding on states that differ has no event.
+        // The core's advice ends with a repair.
         let repaired = self.repairing && !core.is_repairing();
-        let advised = driver.context.published().findings.of_cluster().all(|finding| match finding {
-            Finding::Core { .. } if repaired => false,
-            Finding::StatesDiffer { .. } => true,
-            _ => heard.advice.contains(&finding.to_string()),
-        });
+        let outlasts_repair = repaired && AdviceKind::OF_CORE.iter().any(|kind| heard.advice.contains(kind));
+        let advised = driver.context.published().advice.keys().eq(&heard.advice) && !outlasts_repair;
 
         first_false([
             ("its advice", advised),
@@ -234,9 +233,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let listed = listed.map(|peer| (peer.node, &peer.address, connected(peer.node)));
         let awaited = shown.awaited.iter().map(|peer| (peer.node, &peer.address, peer.connected));
         let stopped_at = core.quarantined().filter(|_| !core.failed());
-        let differ = shown.findings.get(Check::States);
-        let agrees =
-            matches!(differ, Some(Finding::StatesDiffer { index, .. }) if *index <= core.agreed_digest_index());
 
         first_false([
             ("its peers", peers.eq(shown.peers.iter().copied())),
@@ -249,7 +245,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its counters", shown.snapshots == self.snapshots.counters()),
             ("a full disk", shown.disk_full == self.log.refuses_entries()),
             ("a stalled disk", shown.disk_stalls == self.health.disk.stalls()),
-            ("states that differ", !agrees),
         ])
     }
 

@@ -11,7 +11,7 @@ use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
 use crate::node::proposal::trace;
-use crate::types::{LogIndex, NodeId, ReplicaId};
+use crate::types::{AdviceKind, LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;
 
 /// The entries that a follower keeps while its disk stalls, as they are stored: a leader's whole window with its
@@ -223,7 +223,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if let Message::Heartbeat(_) = message {
             if self.core.is_blank() {
-                self.context.published().findings.note_added();
+                // This node was added, although its first snapshot may take long.
+                self.context.advise(AdviceKind::LeftOut, None);
             }
             self.resume_early_offer(now);
         }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::{Cause, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
-use crate::types::{LogId, WriteId};
+use crate::types::{AdviceKind, LogId, WriteId};
 use crate::wal::Medium;
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -31,7 +31,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn drive_repair(&mut self, now: Now) {
         if self.local_facts.repairing && !self.core.is_repairing() {
             tracing::info!(node = self.context.me.node, "the log is complete again");
-            self.context.published().findings.note_repaired();
+            self.context.end_core_advice(None);
+            self.context.advise(AdviceKind::TooOld, None);
         }
         if self.local_facts.repairing != self.core.announces_repair() {
             self.announce_facts();

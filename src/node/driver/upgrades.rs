@@ -6,10 +6,9 @@ use super::{Cause, Driver, Now};
 use crate::core::{Change, ChangeError, Input, LARGE_COMMANDS_LEVEL, RaftCore, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
-use crate::node::findings::{Check, Finding};
 use crate::node::handle::members::member_info;
 use crate::node::versions::MemberSupport;
-use crate::types::ReplicaId;
+use crate::types::{AdviceKind, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::FINALIZE_QUERY;
 
@@ -147,7 +146,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn advise_if_too_old(&mut self) {
         let transport = self.context.transport.as_ref();
         if let Some(text) = transport.and_then(|transport| transport.take_unsupported()) {
-            self.context.advise(Check::Versions, Some(Finding::TooOld(text)));
+            self.context.advise(AdviceKind::TooOld, text);
         }
     }
 }

@@ -19,7 +19,7 @@ impl<S> RaftNode<S> {
     /// Whether this node knows that it was removed from its cluster.
     #[cfg(feature = "grpc")]
     pub(crate) fn is_removed(&self) -> bool {
-        self.context().published().findings.is_removed()
+        self.context().published().advice.contains_key(&crate::types::AdviceKind::Removed)
     }
 
     #[cfg(feature = "grpc")]

@@ -18,8 +18,7 @@ use crate::core::{Configuration, RaftCore};
 use crate::network::{Forward, ForwardOutcome, Forwarded};
 use crate::node::apply::digests::StateHashes;
 use crate::node::facts::Facts;
-use crate::node::findings::{Check, Finding};
-use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
+use crate::types::{AdviceKind, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::FINGERPRINT_QUERY;
 
@@ -135,11 +134,14 @@ impl Fingerprints {
         })
     }
 
-    fn finding(&self) -> Option<Finding> {
-        Some(Finding::Fingerprints {
-            since: *self.differing.values().min()?,
-            others: self.differing.keys().copied().collect(),
-        })
+    fn advice(&self) -> Option<String> {
+        let since = self.differing.values().min()?;
+        Some(format!(
+            "the state differs from that of {}, first seen at index {since}: look for a field with `serde(skip)`, a \
+             value that a snapshot changes, an `apply` that is not deterministic, or a changed program without a new \
+             version. Correct the program, and then `replace` the nodes whose state is wrong",
+            nodes(self.differing.keys())
+        ))
     }
 
     fn query(&self, node: NodeId) -> Forward {
@@ -192,7 +194,8 @@ impl Fingerprints {
             return work;
         }
 
-        context.advise(Check::Digests, core.digests_differ_in_upgrade().map(Finding::Digests));
+        context
+            .advise(AdviceKind::DigestsDiffer, core.digests_differ_in_upgrade().map(|others| digests_differ(&others)));
         let compares = context.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
         let Some(members) = core.configuration().filter(|_| compares) else {
             return work;
@@ -214,7 +217,7 @@ impl Fingerprints {
         }
         self.compare();
         self.differing.retain(|node, _| voters.contains(node));
-        context.advise(Check::Fingerprints, self.finding());
+        context.advise(AdviceKind::FingerprintsDiffer, self.advice());
         work.stop = self.verdict(core, members);
         if work.stop.is_some() {
             return work;
@@ -229,6 +232,25 @@ impl Fingerprints {
             work.queries = Vec::from_iter(voters.into_iter().map(|node| (node, self.query(node))));
         }
         work
+    }
+}
+
+fn digests_differ(others: &[NodeId]) -> String {
+    format!(
+        "the digests differ during the upgrade, between this node and {}: a new or changed digest function also \
+         causes this, and is harmless. Otherwise the new program applies commands differently before its `upgrade`, \
+         so correct it before you finalise",
+        nodes(others.iter())
+    )
+}
+
+/// The list is empty at a follower that knows only the digest of the majority.
+fn nodes<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
+    let list: Vec<_> = ids.map(NodeId::to_string).collect();
+    match &list[..] {
+        [] => "the majority".to_owned(),
+        [one] => format!("node {one}"),
+        _ => format!("nodes {}", list.join(", ")),
     }
 }
 
@@ -275,7 +297,7 @@ mod tests {
         ] {
             lock(&prints.answers).insert(2, answer);
             prints.compare();
-            assert_eq!(prints.finding().is_some(), differs, "{answer:?}");
+            assert_eq!(prints.advice().is_some(), differs, "{answer:?}");
         }
     }
 

@@ -22,6 +22,7 @@ mod subject;
 mod successors;
 mod wakeups;
 
+use crate::types::LogIndex;
 use disk::Disk;
 use fingerprints::Fingerprints;
 use idle_digest::IdleDigest;
@@ -48,6 +49,8 @@ pub(super) struct Health {
     pub(super) successors: Successors,
     pub(super) idle_digest: IdleDigest,
     pub(super) fingerprints: Fingerprints,
+    /// The index at which no majority has agreed on a digest, until one agrees there or later.
+    pub(super) states_differ_at: Option<LogIndex>,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
     pub(super) incidents: Incidents,

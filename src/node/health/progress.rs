@@ -11,9 +11,9 @@ use super::subject::Look;
 use crate::core::{Message, PeerProgress, RaftCore};
 use crate::network::{Forward, LinkQuality};
 use crate::node::facts::Facts;
-use crate::node::status::{Retried, Stale};
+use crate::node::status::Stale;
 use crate::proto::StatusResponse;
-use crate::types::{LogIndex, Micros, NodeId, Timeouts};
+use crate::types::{AdviceKind, LogIndex, Micros, NodeId, Timeouts};
 use crate::wal::Medium;
 use crate::wire::query::STATUS_QUERY;
 
@@ -180,7 +180,7 @@ impl Progress {
         let core = facts.core;
         let applied = facts.context.applied_index();
         if applied != self.lag.applied() {
-            facts.context.clear_failure(Retried::Restore);
+            facts.context.advise(AdviceKind::RestoreFails, None);
         }
         self.note_commit(core.commit());
         self.lag.observe(elapsed, self.known_commit, applied);
@@ -213,7 +213,8 @@ impl Progress {
         let context = facts.context;
         let node = context.me.node;
         let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
-        let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
+        let stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
+        context.advise_all(AdviceKind::FollowerStalls, &stalls);
         self.follower_logs.retain(|follower, log| {
             log.log_due(facts.now, node, *follower, &context.links);
             // A member with the same id may be added later, and has its own history.
@@ -227,12 +228,9 @@ impl Progress {
         let applied = lag.applied();
         let lag_seconds = lag.own() / 1_000_000;
         context.metrics.lag.set(lag.own() as f64 / 1e6);
-        if stale == Some(Stale::Behind) {
-            stalls.push(format!(
-                "this node lags by {lag_seconds} s: it has applied entry {applied}, and {commit} is committed"
-            ));
-        }
-        context.published().stalls = stalls;
+        let lags =
+            || format!("this node lags by {lag_seconds} s: it has applied entry {applied}, and {commit} is committed");
+        context.advise(AdviceKind::Behind, (stale == Some(Stale::Behind)).then(lags));
 
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
         if context.stale.send_if_modified(differs) {

@@ -7,7 +7,7 @@ use super::apply_race::{ApplyRace, Indexes};
 use super::wakeups::{Paused, Wakeups};
 use crate::core::{RaftCore, SLOW_COOLDOWN, Slowness};
 use crate::node::facts::Facts;
-use crate::types::{LogIndex, Micros};
+use crate::types::{AdviceKind, LogIndex, Micros};
 use crate::wal::Medium;
 
 /// A sample spans several periods of a processor limit, and about a dozen probes.
@@ -162,7 +162,7 @@ impl Speed {
         if cause != self.cause {
             self.cause = cause;
             self.found_at = now;
-            facts.context.published().slow = report(facts.core, cause);
+            facts.context.advise(AdviceKind::Slow, report(facts.core, cause));
         }
         Some(self.slowness(now))
     }

@@ -19,7 +19,7 @@ use super::status::PublishedStatus;
 use crate::config::Budgets;
 use crate::core::RaftRole;
 use crate::labels::NodeLabels;
-use crate::types::{LogIndex, Micros};
+use crate::types::{AdviceKind, LogIndex, Micros};
 use crate::wal::{DiskRoom, LogStorage, Medium};
 
 macro_rules! figures {
@@ -199,7 +199,9 @@ impl NodeMetrics {
                 self.disk_stalls.set(1.0);
             }
             NodeEvent::DiskAnswers => self.disk_stalls.set(0.0),
-            NodeEvent::Advice(_) => self.advice.increment(1),
+            NodeEvent::AdviceChanged { kind, text } => {
+                self.advice.increment((kind.is_warning() && text.is_some()).into())
+            }
             NodeEvent::LogTimeJumps { .. } => self.log_time_jumps.increment(1),
             // The metrics of these events follow from the status.
             NodeEvent::SnapshotTaken { .. }
@@ -222,7 +224,7 @@ impl NodeMetrics {
         self.feature_level.set(versions.map_or(0, |versions| versions.level));
         self.is_leader.set(f64::from(u8::from(leads)));
         self.leader.set(published.leader.unwrap_or_default() as f64);
-        self.slow.set(f64::from(published.slow.is_some()));
+        self.slow.set(f64::from(published.advice.contains_key(&AdviceKind::Slow)));
 
         self.term.set(published.term as f64);
         self.commit_index.set(commit as f64);

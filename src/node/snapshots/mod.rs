@@ -29,14 +29,13 @@ use super::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use super::context::NodeContext;
 use super::events::NodeEvent;
 use super::facts::Facts;
-use super::findings::Check;
 use super::metrics::transfers::TransferMetrics;
-use super::status::{Retried, SnapshotCounters};
+use super::status::{NO_SNAPSHOT_ADVICE, SnapshotCounters};
 use crate::core::{RaftCore, SnapshotInput};
 use crate::network::ForwardOutcome;
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::state_machine::Unreadable;
-use crate::types::{LogId, LogIndex, Micros, NodeId};
+use crate::types::{AdviceKind, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{LogStorage, Medium};
 pub(super) use action::Action;
 use backing::Backing;
@@ -239,7 +238,9 @@ impl Snapshots {
             SnapshotEvent::Resting(state) => self.queue(SnapshotJob::Fingerprint(state)),
             // The driver passes this to `health`.
             SnapshotEvent::Fingerprinted(_) => {}
-            SnapshotEvent::ReadBack(finding) => facts.context.advise(Check::ReadBack, finding),
+            SnapshotEvent::ReadBack(skipped) => {
+                facts.context.advise(AdviceKind::SnapshotUnchecked, skipped.map(|why| why.to_string()));
+            }
             SnapshotEvent::Synced(last, time_us) => self.synced(facts, last, time_us),
             SnapshotEvent::Cut(cut) => {
                 if let Backing::Store(store) = &self.backing {
@@ -340,7 +341,7 @@ impl Snapshots {
         let context = facts.context;
         match written {
             Ok(stored) => {
-                context.clear_failure(Retried::Snapshot);
+                context.advise(AdviceKind::SnapshotFails, None);
                 self.unreadable.clear();
                 if let Taking::Writing(_, begun) = self.taking {
                     let took = now.saturating_sub(begun);
@@ -376,7 +377,7 @@ impl Snapshots {
                     None => (error.to_string(), RETRY),
                 };
 
-                context.show_failure(Retried::Snapshot, &why);
+                context.advise(AdviceKind::SnapshotFails, format!("{NO_SNAPSHOT_ADVICE}: {why}"));
                 context.emit(NodeEvent::SnapshotFailed { why });
                 self.taking = Taking::Not(now + pause);
                 self.wanted = true;

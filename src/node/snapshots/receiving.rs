@@ -23,11 +23,12 @@ use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
 use crate::node::facts::Facts;
 use crate::node::metrics::transfers::Transfer;
-use crate::node::status::Retried;
 use crate::node::versions::versions_in;
 use crate::snapshot::{NoRoom, REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
-use crate::types::{LogId, Micros, ReplicaId, WriteId};
+use crate::types::{AdviceKind, LogId, Micros, ReplicaId, WriteId};
 use crate::wal::{LogStorage, Medium};
+
+const NOT_RESTORED: &str = "the leader's snapshot could not be restored";
 
 /// The snapshot that is being received.
 #[derive(Debug, Default)]
@@ -108,7 +109,7 @@ impl Snapshots {
         let context = facts.context;
         let supported = context.machine.check_versions(versions_in(payload), facts.core.packed_support());
         if let Err(why) = supported {
-            context.show_failure(Retried::Restore, &why.to_string());
+            context.advise(AdviceKind::RestoreFails, format!("{NOT_RESTORED}: {why}"));
         }
 
         match Configuration::decode(payload) {
@@ -208,7 +209,7 @@ impl Snapshots {
         };
         let why = why.to_string();
         tracing::error!(node = self.node, %last, why, "a snapshot is refused");
-        context.show_failure(Retried::Restore, &why);
+        context.advise(AdviceKind::RestoreFails, format!("{NOT_RESTORED}: {why}"));
         self.receiving.whole = None;
         self.drop_unless_needed(last);
         let mark = stored.mark();

@@ -9,7 +9,7 @@ use super::recipients::Recipient;
 use super::store::Store;
 use crate::node::facts::Facts;
 use crate::snapshot::Size;
-use crate::types::{Micros, NodeId};
+use crate::types::{AdviceKind, Micros, NodeId};
 use crate::wal::Medium;
 
 impl Snapshots {
@@ -26,9 +26,8 @@ impl Snapshots {
         };
         let free = facts.log.usable_room().map(|room| room.free);
         self.incoming.update(facts.now, facts.log.last().index, free);
-        let mut published = facts.context.published();
-        published.copy_troubles = self.copy_troubles(store, facts.now);
-        published.copy_progress = self.copy_progress(store, facts.now);
+        facts.context.advise_all(AdviceKind::ExportStalls, &self.copy_troubles(store, facts.now));
+        facts.context.published().copy_progress = self.copy_progress(store, facts.now);
     }
 
     fn copy_troubles(&self, store: &Store, now: Micros) -> Vec<String> {

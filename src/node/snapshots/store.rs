@@ -13,9 +13,8 @@ use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::apply::store::StoreCut;
 use crate::node::facts::Facts;
-use crate::node::status::Retried;
 use crate::snapshot::{CopyAttempts, Export, SnapshotOptions, StoredSnapshot, no_room, takes_reserve};
-use crate::types::{LogId, LogIndex, Micros, WriteId};
+use crate::types::{AdviceKind, LogId, LogIndex, Micros, WriteId};
 use crate::wal::Medium;
 
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
@@ -119,7 +118,7 @@ impl Store {
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {
             self.failures = CopyAttempts::default();
-            facts.context.clear_failure(Retried::Export);
+            facts.context.advise(AdviceKind::ExportFails, None);
         }
 
         if self.exporting.is_none() {
@@ -220,12 +219,12 @@ impl Store {
         let again_in_s = self.failures.fail(facts.now, free) / 1_000_000;
         let node = facts.context.me.node;
         tracing::error!(node, why, again_in_s, "the store cannot be exported for a peer");
-        facts.context.show_failure(Retried::Export, why);
+        facts.context.advise(AdviceKind::ExportFails, format!("the store could not be exported for a peer: {why}"));
         self.end_export(actions);
     }
 
     pub(super) fn exported(&mut self, facts: &Facts<'_, impl Medium>, export: Arc<Export>, actions: &mut Vec<Action>) {
-        facts.context.clear_failure(Retried::Export);
+        facts.context.advise(AdviceKind::ExportFails, None);
         if let Some(exporting) = &mut self.exporting {
             self.export_bytes = export.snapshot.sum.len;
             let mark = SnapshotInput::Stored(Some(export.snapshot.mark()));

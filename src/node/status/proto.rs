@@ -3,17 +3,13 @@
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{CONTESTED_ADVICE, NodeStatus, PeerStatus, PublishedStatus, Stale};
+use super::{NodeStatus, PeerStatus, PublishedStatus};
 use crate::core::RaftRole;
 use crate::network::LinkClass;
 use crate::node::apply::applied::Summary;
 use crate::node::context::NodeContext;
 use crate::proto::{self, StatusResponse};
 use crate::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats, TransportObserver};
-
-/// The advice of a node that may have received the log from a leader whose successor dropped the addition.
-const STRANDED: &str = "this node has no vote and hears no leader: if the voters do not list it, it has been removed \
-                        or was never added, and it needs an empty data directory to be added";
 
 impl NodeContext {
     /// The published status, with the digest of the state if its summary is known.
@@ -37,14 +33,8 @@ impl NodeContext {
         let log_time_us = self.view.reached().time_us();
         let commit_index = self.commit_index();
         let transport = self.transport.as_ref();
+        self.refresh_advice();
         let published: PublishedStatus = self.published().clone();
-        let advice = published
-            .all_advice()
-            .into_iter()
-            .chain(self.other_addresses(&published))
-            .chain(self.wrong_addresses(&published))
-            .chain(self.contested_members(&published))
-            .chain(self.may_be_stranded(&published).then(|| STRANDED.to_owned()));
 
         NodeStatus {
             id: self.me,
@@ -68,7 +58,8 @@ impl NodeContext {
             feature_level: published.configuration.as_ref().map_or(0, |in_force| in_force.versions().level),
             snapshot: published.snapshot,
             snapshots: published.snapshots,
-            advice: advice.reduce(|first, next| format!("{first}; {next}")),
+            advice: published.all_advice(),
+            advice_by_kind: published.advice,
             failure: published.failure,
             copy_progress: published.copy_progress,
             stopping: published.stopping || *self.stopped.borrow(),
@@ -77,67 +68,6 @@ impl NodeContext {
             disk_stalls: published.disk_stalls,
             leaving: self.leaving.load(Ordering::Relaxed),
         }
-    }
-
-    /// Whether this node may be no member without knowing it. A voter would learn that when it campaigns.
-    fn may_be_stranded(&self, published: &PublishedStatus) -> bool {
-        let members = published.configuration.as_ref();
-        members.is_some_and(|members| !members.is_voter(self.me))
-            && *self.stale.borrow() == Some(Stale::NoLeader)
-            && !published.findings.is_removed()
-    }
-
-    /// Sentences about the addresses in this node's settings.
-    fn wrong_addresses(&self, published: &PublishedStatus) -> Vec<String> {
-        let Some(addresses) = &self.addresses else {
-            return Vec::new();
-        };
-        let members = published.configuration.as_deref();
-        let mut advice = addresses.mistakes(members);
-        // A blank node that has met a cluster has a leader, or the core's advice.
-        if members.is_none() && published.leader.is_none() && published.findings.of_cluster().next().is_none() {
-            let awaited = || published.awaited.iter();
-            let is_connected = |node| awaited().any(|peer| peer.node == node && peer.connected);
-            let missing = || addresses.missing_peers(is_connected);
-            advice.extend(self.other_life(published).or_else(missing));
-        }
-        advice
-    }
-
-    /// A sentence about a peer that refuses this blank node, although the credentials and the port are in order.
-    fn other_life(&self, published: &PublishedStatus) -> Option<String> {
-        let transport = self.transport.as_ref()?;
-        let mut unconnected = published.awaited.iter().filter(|peer| !peer.connected);
-        let refusing = unconnected.find(|peer| transport.has_other_life(peer.node))?;
-        Some(format!(
-            "node {} refuses this node, because another data directory with its id is connected: stop the old node if \
-             this one is to replace it. One that has died counts as connected for up to 10 s",
-            refusing.node
-        ))
-    }
-
-    /// A sentence about each member under whose ID this node refuses an empty data directory.
-    fn contested_members(&self, published: &PublishedStatus) -> Vec<String> {
-        let (Some(members), Some(transport)) = (&published.configuration, &self.transport) else {
-            return Vec::new();
-        };
-        let replicas = members.members().map(|member| member.replica);
-        let contested = replicas.filter(|replica| transport.is_contested(*replica));
-        let sentence = |replica| format!("{CONTESTED_ADVICE} {replica}, which has the same id: stop one of the two");
-        contested.map(sentence).collect()
-    }
-
-    /// A sentence about each member that this node reaches at another address than the configured one.
-    fn other_addresses(&self, published: &PublishedStatus) -> Vec<String> {
-        let members = published.configuration.iter().flat_map(|configuration| configuration.members());
-        let sentences = members.filter_map(|member| {
-            let node = member.replica.node;
-            let listed = &member.peer_address;
-            let reached = self.transport.as_ref()?.reached_elsewhere(node)?;
-            (reached.to_string() != *listed)
-                .then(|| format!("node {node} is listed at {listed}, but this node reaches it at {reached}"))
-        });
-        sentences.collect()
     }
 
     /// The other members, as the core and the transport see them.
@@ -221,6 +151,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
             })
             .collect(),
         advice: status.advice,
+        advice_kinds: status.advice_by_kind.keys().map(|kind| format!("{kind:?}")).collect(),
         failure: status.failure,
         stopping: status.stopping,
         log_start_index: status.log_start.index,

@@ -1,14 +1,13 @@
-//! Each subject of advice has its own finding, which only the end of its cause removes.
+//! Each kind of advice has its own text, which only the end of its cause removes.
 
 use super::drivers::{Drivers, led};
 use super::fault_isolation::others;
 use super::members::change;
 use super::quarantine::commit;
 use super::watching::drain;
-use crate::core::{AdviceSubject, Change, MemberInfo};
-use crate::node::events::NodeEvent;
-use crate::node::findings::{Check, Finding, Findings};
-use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
+use crate::core::{Change, MemberInfo};
+use crate::node::events::{NodeEvent, NodeEvents};
+use crate::types::{AdviceKind, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::{Crash, MemoryDisk};
 
 const SECOND: Micros = 1_000_000;
@@ -16,6 +15,19 @@ const DIFFER: &str = "no majority agrees";
 
 fn advice(drivers: &Drivers, node: NodeId) -> String {
     drivers.node(node).context.status().advice.unwrap_or_default()
+}
+
+pub(super) fn kinds(drivers: &Drivers, node: NodeId) -> Vec<AdviceKind> {
+    drivers.node(node).context.published().advice.keys().copied().collect()
+}
+
+/// The changes since the last call, and whether each has left a text.
+fn changes(events: &mut NodeEvents) -> Vec<(AdviceKind, bool)> {
+    let changes = drain(events).into_iter().filter_map(|event| match event {
+        NodeEvent::AdviceChanged { kind, text } => Some((kind, text.is_some())),
+        _ => None,
+    });
+    changes.collect()
 }
 
 /// Three nodes whose digests differ at the returned index, and their leader, which has reported that.
@@ -49,7 +61,7 @@ fn states_that_differ_are_reported_across_a_change_of_members_until_a_majority_a
 
     // The real states are equal, which the next pause shows.
     assert!(drivers.run(3 * SECOND, |drivers| !advice(drivers, leader).contains(DIFFER)));
-    assert!(!drain(&mut events).iter().any(|event| matches!(event, NodeEvent::Advice(_))));
+    assert_eq!(changes(&mut events), [(AdviceKind::StatesDiffer, false)]);
 }
 
 #[test]
@@ -92,48 +104,56 @@ fn states_that_differ_are_reported_until_one_member_is_left_and_again_with_the_n
 }
 
 #[test]
-fn only_an_agreement_at_that_index_or_later_ends_the_finding_on_states() {
-    let mut findings = Findings::default();
-    findings.set(Check::States, Finding::StatesDiffer { index: 7, digests: Vec::new() });
+fn a_node_that_lags_sends_one_event_when_that_begins_and_one_when_it_ends() {
+    let (mut drivers, leader) = led();
+    let [behind, _] = others(leader);
+    let mut events = drivers.node(behind).context.events.listen();
 
-    findings.note_added();
-    findings.note_member(false);
-    findings.note_repaired();
-    findings.note_agreement(6);
-    assert!(findings.get(Check::States).is_some());
+    drivers.node_mut(behind).next_work = Micros::MAX;
+    drivers.command(leader, "a").expect("committed");
+    drivers.pass(10 * SECOND);
+    assert_eq!(changes(&mut events), [(AdviceKind::Behind, true)]);
+    assert_eq!(drivers.node(behind).context.status_proto(None).advice_kinds, ["Behind"]);
 
-    findings.note_agreement(7);
-    assert_eq!(findings.get(Check::States), None);
+    drivers.node_mut(behind).next_work = drivers.now;
+    drivers.pass(2 * SECOND);
+    assert_eq!(changes(&mut events), [(AdviceKind::Behind, false)]);
 }
 
 #[test]
-fn the_advice_of_the_core_ends_by_its_subject() {
-    use AdviceSubject::{Founding, LeftOut, Removed, Repair};
-    let ended_by = |note: fn(&mut Findings)| {
-        let mut subjects = vec![Founding, LeftOut, Removed, Repair];
-        subjects.retain(|&subject| {
-            let mut findings = Findings::default();
-            findings.set(Check::Core, Finding::Core { subject, text: String::new() });
-            note(&mut findings);
-            findings.core_subject().is_none()
-        });
-        subjects
-    };
-
-    assert_eq!(ended_by(Findings::note_added), [LeftOut]);
-    assert_eq!(ended_by(|findings| findings.note_member(true)), [Founding, LeftOut, Removed]);
-    assert_eq!(ended_by(|findings| findings.note_member(false)), [Founding, LeftOut, Removed, Repair]);
+fn a_healthy_cluster_sends_no_advice() {
+    let (mut drivers, leader) = led();
+    let mut events = [1, 2, 3].map(|node| drivers.node(node).context.events.listen());
+    commit(&mut drivers, leader, "a");
+    drivers.pass(10 * SECOND);
+    assert!(events.iter_mut().all(|events| changes(events).is_empty()));
 }
 
 #[test]
-fn a_removed_node_says_so_beside_its_other_findings() {
+fn advice_is_joined_in_the_order_of_its_kinds_and_only_a_new_text_is_sent() {
+    use AdviceKind::{Removed, Repair, Slow};
+    let (drivers, leader) = led();
+    let context = &drivers.node(leader).context;
+    let mut events = context.events.listen();
+
+    for (kind, text) in [(Slow, "slow"), (Repair, "one"), (Repair, "one"), (Repair, "two"), (Removed, "gone")] {
+        context.advise(kind, text.to_owned());
+    }
+    assert_eq!(advice(&drivers, leader), "gone; two; slow");
+    context.end_core_advice(Some(Repair));
+    assert_eq!(advice(&drivers, leader), "two; slow");
+    assert_eq!(changes(&mut events), [(Slow, true), (Repair, true), (Repair, true), (Removed, true), (Removed, false)]);
+}
+
+#[test]
+fn a_removed_node_says_so_beside_its_other_advice() {
     let (mut drivers, leader, _) = differing();
-    assert!(!drivers.node(leader).context.published().findings.is_removed());
+    assert_eq!(kinds(&drivers, leader), [AdviceKind::StatesDiffer]);
     // Without further digests, no majority comes to agree.
     (1..=3).for_each(|node| drivers.node_mut(node).next_work = drivers.now + 60 * SECOND);
 
     assert!(matches!(change(&mut drivers, leader, Change::Remove(leader)), Some(Ok(_))));
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(leader).context.published().findings.is_removed()));
+    assert!(drivers.run(5 * SECOND, |drivers| kinds(drivers, leader).contains(&AdviceKind::Removed)));
     let text = advice(&drivers, leader);
     assert!(text.starts_with("this node was removed") && text.contains(DIFFER), "{text}");
 }
@@ -146,8 +166,7 @@ fn an_empty_node_names_itself_as_the_one_to_restore_or_replace() {
     drivers.disks[empty as usize - 1] = MemoryDisk::new();
     drivers.start(empty);
 
-    let subject = |drivers: &Drivers| drivers.node(empty).context.published().findings.core_subject();
-    assert!(drivers.run(5 * SECOND, |drivers| subject(drivers) == Some(AdviceSubject::LeftOut)));
+    assert!(drivers.run(5 * SECOND, |drivers| kinds(drivers, empty) == [AdviceKind::LeftOut]));
     let text = advice(&drivers, empty);
     assert!(text.starts_with("this node's data directory is empty"), "{text}");
     assert!(text.contains(&format!("members replace {empty}`")), "{text}");

@@ -14,7 +14,7 @@ use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
 use crate::snapshot::{NoRoom, SnapshotOptions};
 use crate::state_machine::OnDisk;
 use crate::test_subscriber::Logged;
-use crate::types::{EntryKind, Micros, NodeId};
+use crate::types::{AdviceKind, EntryKind, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
 
 const SECOND: Micros = 1_000_000;
@@ -107,7 +107,7 @@ impl Transfer {
         let published = self.drivers.node(node).context.published().clone();
         let progress = published.copy_progress.unwrap_or_default();
         assert!(progress.starts_with(start), "{progress}");
-        assert!(published.copy_troubles.is_empty() && published.stalls.is_empty());
+        assert!(published.advice.range(AdviceKind::ExportStalls..=AdviceKind::Behind).next().is_none());
     }
 
     /// Takes all nodes down, since they would not come to rest in time.

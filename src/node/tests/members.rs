@@ -2,6 +2,7 @@
 
 use tokio::sync::oneshot;
 
+use super::advice::kinds;
 use super::drivers::{Drivers, arrival, led};
 use crate::config::limits;
 use crate::core::{AppendEntries, Change, MemberInfo, Message};
@@ -10,7 +11,7 @@ use crate::error::{ChangeError, ProposeError, TransferError};
 use crate::network::LocalFacts;
 use crate::node::inbox::Request;
 use crate::sim::invariants::node_state::dials_members;
-use crate::types::{EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
+use crate::types::{AdviceKind, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{Crash, MemoryDisk};
 
 const SECOND: u64 = 1_000_000;
@@ -311,7 +312,7 @@ fn advice_disappears_once_followed() {
     drivers.crash(wiped, Crash::PowerCut);
     drivers.disks[wiped as usize - 1] = MemoryDisk::new();
     drivers.start(wiped);
-    let advised = |drivers: &Drivers| drivers.node(wiped).context.published().findings.core_subject().is_some();
+    let advised = |drivers: &Drivers| kinds(drivers, wiped) == [AdviceKind::LeftOut];
     assert!(drivers.run(5 * SECOND, advised), "it waits, and says for what");
 
     let new = MemberInfo {
@@ -329,7 +330,7 @@ fn advice_disappears_once_followed() {
             .is_some_and(|(_, members)| members.outgoing.is_empty() && members.is_voter(drivers.node(wiped).context.me))
     };
     assert!(drivers.run(5 * SECOND, votes), "it votes again");
-    assert_eq!(drivers.node(wiped).context.published().findings.core_subject(), None);
+    assert_eq!(kinds(&drivers, wiped), []);
 }
 
 /// Adds a new node as a learner at `leader`, and waits until that node knows of it.
@@ -361,8 +362,7 @@ fn a_node_whose_addition_was_dropped_says_that_it_needs_an_empty_directory() {
     assert!(drivers.run(10 * SECOND, |drivers| is_told_to_start_empty(drivers, new)));
     let members = drivers.node(former).context.published().configuration.clone();
     assert!(members.expect("a voter").member(new).is_none());
-    // The driver's advice is the one that raises events.
-    assert_eq!(drivers.node(new).context.published().findings.core_subject(), None);
+    assert_eq!(kinds(&drivers, new), [AdviceKind::Stranded]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::node::metrics::transfers::Transfer;
 use crate::node::status::PublishedStatus;
 use crate::node::{NodeEvent, SnapshotCounters};
 use crate::test_recorder::Figures;
-use crate::types::LogId;
+use crate::types::{AdviceKind, LogId};
 use crate::wal::{DiskRoom, SyncPolicy};
 
 #[test]
@@ -77,7 +77,7 @@ fn each_event_and_transfer_has_its_own_counter() {
         (Of::LeftOut { who, why }, "joins_left_out"),
         (Of::Truncated { from: 1 }, "truncations"),
         (Of::SnapshotFailed { why: why.into() }, "snapshots_failed"),
-        (Of::Advice(why.into()), "advice"),
+        (Of::AdviceChanged { kind: AdviceKind::Repair, text: Some(why.into()) }, "advice"),
         (Of::DiskStalls, "disk_stalls"),
     ] {
         (0..2).for_each(|_| context.metrics.count(&event));

@@ -29,7 +29,7 @@ impl World {
                 }
             }
             Event::Fatal(reason) => self.fail(format!("node {} failed: {reason}", at + 1)),
-            Event::Advice(text) => self.fail(format!("node {} advises: {text}", at + 1)),
+            Event::Advice(_, text) => self.fail(format!("node {} advises: {text}", at + 1)),
             Event::HandOverFailed { .. } | Event::ChangeRefused { .. } => {
                 self.fail("unexpected output".into());
             }

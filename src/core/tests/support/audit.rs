@@ -68,7 +68,7 @@ fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out
     }
     if message.is_some_and(|message| message.term() < before.term()) {
         let state = |core: &RaftCore| (core.role, core.leader, core.deadline(), core.in_use());
-        let answers = |output: &Output| matches!(output, Output::Send { .. } | Output::Event(Event::Advice(_)));
+        let answers = |output: &Output| matches!(output, Output::Send { .. } | Output::Event(Event::Advice(..)));
         assert!(state(before) == state(core) && out.iter().all(answers), "stale_messages: {message:?}");
     }
 }

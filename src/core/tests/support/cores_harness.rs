@@ -76,7 +76,7 @@ impl Cores {
                 self.insist(checked);
             }
             Event::Fatal(reason) => panic!("seed {}: node {node} failed: {reason}", self.seed),
-            Event::Advice(text) => self.node_mut(node).advice.push(text),
+            Event::Advice(_, text) => self.node_mut(node).advice.push(text),
             Event::ChangeRefused { why } => self.node_mut(node).changes_refused.push(why),
             Event::HandOverFailed { why } => self.node_mut(node).transfers_failed.push(why),
             _ => {}

@@ -83,7 +83,9 @@ pub(super) fn explain(error: &BackupError) -> Status {
         }
         BackupError::Full { .. } => full(text),
         BackupError::NotGoneOn { why, .. } => invalid("offset", why.as_str()),
-        BackupError::Cancelled(id) => ErrorBuilder::new(Code::Cancelled, Reason::Cancelled).of(id).for_now().status(text),
+        BackupError::Cancelled(id) => {
+            ErrorBuilder::new(Code::Cancelled, Reason::Cancelled).of(id).for_now().status(text)
+        }
         BackupError::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, Reason::NoMemory).for_now();
             failed.status(format!("{source}; give the node more memory, or use another node"))

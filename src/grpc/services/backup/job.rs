@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::backup::{BackupError, Job};
 
-use super::errors::{Reason, ErrorBuilder, explain, internal};
+use super::errors::{ErrorBuilder, Reason, explain, internal};
 
 /// Runs `work` on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(

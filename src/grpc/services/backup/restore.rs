@@ -16,7 +16,7 @@ use crate::node::untyped::machine::DynMachine;
 use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
 use crate::types::ReplicaId;
 
-use super::errors::{Reason, ErrorBuilder, explain, full};
+use super::errors::{ErrorBuilder, Reason, explain, full};
 use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
 impl<S: 'static> BackupServiceImpl<S> {

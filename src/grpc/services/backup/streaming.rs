@@ -15,7 +15,7 @@ use crate::grpc::server::audit::Audit;
 use crate::proto::{SnapshotChunk, StreamSnapshotRequest};
 use crate::types::Limit;
 
-use super::errors::{Reason, ErrorBuilder, damaged};
+use super::errors::{ErrorBuilder, Reason, damaged};
 use super::job::silent;
 use super::space::Trigger;
 use super::{BackupServiceImpl, acquire, blocking, invalid, parse_id};

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::backup::{BackupError, Listed, Sum};
 use crate::state_machine::StateMachine;
 
-use super::errors::{Reason, ErrorBuilder};
+use super::errors::{ErrorBuilder, Reason};
 use super::space::Trigger;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};

@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use super::{Applier, ApplyJob};
 use crate::node::apply::replica_error::{ApplyError, EntryError};
 use crate::node::context::NodeContext;
-use crate::node::status::Retried;
 use crate::state_machine::StateMachine;
-use crate::types::LogIndex;
+use crate::types::{AdviceKind, LogIndex};
 
 /// The first pause. It is also the step in which a pause notices a shutdown.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -81,7 +80,7 @@ impl<S: StateMachine> Applier<S> {
         if self.retry.take().is_none() {
             return false;
         }
-        self.context.clear_failure(Retried::Store);
+        self.context.advise(AdviceKind::StoreFails, None);
         self.context.store_is_failing.swap(false, Ordering::Relaxed)
     }
 
@@ -129,8 +128,9 @@ impl<S: StateMachine> Applier<S> {
 }
 
 fn show_failure(context: &NodeContext, why: &str) {
+    let what = "the store cannot write, and this node tries again for up to ten minutes";
     if !context.store_is_failing.swap(true, Ordering::Relaxed) {
-        tracing::error!(node = context.me.node, why, "{}", Retried::Store);
+        tracing::error!(node = context.me.node, why, "{what}");
     }
-    context.show_failure(Retried::Store, why);
+    context.advise(AdviceKind::StoreFails, format!("{what}: {why}"));
 }

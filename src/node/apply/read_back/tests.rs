@@ -27,7 +27,7 @@ fn memory<const FREE: u64, const HEAP: u64>() -> Option<Memory> {
     Some(Memory { free: FREE, heap: HEAP })
 }
 
-fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Option<Finding>> {
+fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Option<NoMemory>> {
     let (frozen, mut bytes) = (InMemory::new(Text("a".repeat(len))).freeze(), Vec::new());
     let state = frozen.as_serde_state().expect("a serde state");
     frozen.write(&mut bytes)?;
@@ -38,9 +38,9 @@ fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Op
 fn a_lack_of_memory_skips_the_check_with_advice() {
     let found = |memory, len| check(&mut ReadBack::new(memory), len, &mut |_| Ok(())).expect("used");
     assert_eq!(found(memory::<1000, 9000>, 100), None);
-    assert_eq!(found(memory::<1000, 9000>, 1000), Some(Finding::NoMemory));
+    assert_eq!(found(memory::<1000, 9000>, 1000), Some(NoMemory));
     assert_eq!(found(memory::<1000, 500>, 1000), None);
-    assert_eq!(found(memory::<1000, 500>, 2 * STRIDE), Some(Finding::NoMemory));
+    assert_eq!(found(memory::<1000, 500>, 2 * STRIDE), Some(NoMemory));
     assert_eq!(found(|| None, 2 * STRIDE), None);
 }
 

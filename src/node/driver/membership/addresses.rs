@@ -12,9 +12,8 @@ use tokio::sync::oneshot;
 use crate::core::{Change, MemberInfo};
 use crate::network::{Forward, ForwardOutcome, LocalFacts, PeerAddress, RaftNetwork, can_be_dialled};
 use crate::node::driver::{Driver, Now};
-use crate::node::findings::{Check, Finding};
 use crate::node::inbox::Request;
-use crate::types::{Micros, NodeId};
+use crate::types::{AdviceKind, Micros, NodeId};
 use crate::wal::Medium;
 use crate::wire::query::ADDRESS_QUERY;
 
@@ -72,9 +71,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// this member, and reports an address that differs.
     pub(in crate::node::driver) fn check_own_address(&mut self) {
         let Some(mine) = self.own_entry() else {
-            return self.context.advise(Check::Address, None);
+            return self.context.advise(AdviceKind::OwnAddress, None);
         };
-        self.context.published().findings.note_member(self.core.is_repairing());
+        // A configuration that names this node ends the advice about joining the cluster.
+        self.context.end_core_advice(self.core.is_repairing().then_some(AdviceKind::Repair));
+        self.context.advise(AdviceKind::TooOld, None);
 
         let advertised = &self.local_facts.peer_address;
         let configured = &mine.peer_address;
@@ -85,14 +86,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
         let matters = !is_listed && (self.membership.has_fixed_address || !is_alone);
         let differs = matters && advertised != configured && can_be_dialled(advertised);
-        if differs {
-            let node = mine.replica.node;
-            let finding =
-                Finding::OtherAddress { node, advertised: advertised.clone(), configured: configured.clone() };
-            self.context.advise_each_time(Check::Address, finding);
-        } else {
-            self.context.advise(Check::Address, None);
-        }
+        let node = mine.replica.node;
+        let advice = differs.then(|| {
+            format!(
+                "this node advertises {advertised}, but the cluster's configuration has {configured}: another leader \
+                 that reaches it only at the new address updates that; otherwise correct `advertise` or run \
+                 `conveyor-raft members update {node} --address {advertised}`"
+            )
+        });
+        self.context.advise(AdviceKind::OwnAddress, advice);
 
         // The first entry of a node that joins may have the address of an earlier start. Without such a start, an
         // address that differs is the operator's choice.
