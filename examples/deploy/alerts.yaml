@@ -204,12 +204,12 @@ groups:
           description: Commands beyond the limit are rejected. Delete records that are no longer used.
       - alert: ConveyorRaftAdvice
         # A process that restarts at its address may give as much advice as the last one. Its count of syncs falls then.
-        # An empty node asks once to be added. That is done when it has received the configurations or a snapshot.
+        # An empty node asks to be added. That is done when it has received the configurations or a snapshot.
         expr: >-
           increase(conveyor_raft_advice_total[10m]) > 0
           or (((conveyor_raft_advice_total > 0 unless last_over_time(conveyor_raft_advice_total[1h] offset 10m))
           or (conveyor_raft_advice_total > 0 and resets(conveyor_raft_log_syncs_total[10m]) > 0))
-          unless (conveyor_raft_advice_total == 1
+          unless (conveyor_raft_advice_total == conveyor_raft_advice_to_add_total
           and (conveyor_raft_configurations_total > 1 or conveyor_raft_snapshots_installed_total > 0)))
         labels:
           severity: warn

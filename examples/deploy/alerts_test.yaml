@@ -301,15 +301,21 @@ tests:
               summary: Node 2 needs an operator.
               description: Its status and its log say what to do.
       - {eval_time: 45m, alertname: ConveyorRaftAdvice}
-  - name: a new node that has been added needs no operator, unless it has further advice
+  - name: a new node that has been added needs no operator, unless it has other advice, such as that it has lost data
     interval: 1m
     input_series:
       - {series: 'conveyor_raft_advice_total{node="3"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_advice_to_add_total{node="3"}', values: _x5 1x10}
       - {series: 'conveyor_raft_configurations_total{node="3"}', values: _x5 4x10}
       - {series: 'conveyor_raft_advice_total{node="4"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_advice_to_add_total{node="4"}', values: _x5 1x10}
       - {series: 'conveyor_raft_snapshots_installed_total{node="4"}', values: _x5 1x10}
       - {series: 'conveyor_raft_advice_total{node="5"}', values: _x5 2x10}
+      - {series: 'conveyor_raft_advice_to_add_total{node="5"}', values: _x5 1x10}
       - {series: 'conveyor_raft_snapshots_installed_total{node="5"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_advice_total{node="6"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_advice_to_add_total{node="6"}', values: _x5 0x10}
+      - {series: 'conveyor_raft_snapshots_installed_total{node="6"}', values: _x5 1x10}
     alert_rule_test:
       - eval_time: 10m
         alertname: ConveyorRaftAdvice
@@ -317,6 +323,10 @@ tests:
           - exp_labels: {severity: warn, node: "5"}
             exp_annotations:
               summary: Node 5 needs an operator.
+              description: Its status and its log say what to do.
+          - exp_labels: {severity: warn, node: "6"}
+            exp_annotations:
+              summary: Node 6 needs an operator.
               description: Its status and its log say what to do.
   - name: an event before the first sample of its series is reported, and not for ever
     interval: 1m

@@ -91,6 +91,7 @@ figures! {
     counter Counter truncations, "truncations_total", "times conflicting entries were dropped";
     counter Counter stalls, "disk_stalls_total", "times the disk stalled";
     counter Counter advice, "advice_total", "times an operator was asked to do something";
+    counter Counter advice_to_add, "advice_to_add_total", "those of them in which this empty node asked to be added";
     counter Counter log_time_jumps, "log_time_jumps_total", "times a new leader's clock was over an hour from log time";
     counter Total snapshots_taken, "snapshots_taken_total", "snapshots taken";
     counter Counter snapshots_failed, "snapshots_failed_total", "snapshots that could not be written";
@@ -199,8 +200,9 @@ impl NodeMetrics {
                 self.disk_stalls.set(1.0);
             }
             NodeEvent::DiskAnswers => self.disk_stalls.set(0.0),
-            NodeEvent::AdviceChanged { kind, text } => {
-                self.advice.increment((kind.is_warning() && text.is_some()).into())
+            NodeEvent::AdviceChanged { kind, text: Some(_) } => {
+                self.advice.increment(kind.is_warning().into());
+                self.advice_to_add.increment((*kind == AdviceKind::LeftOut).into());
             }
             NodeEvent::LogTimeJumps { .. } => self.log_time_jumps.increment(1),
             // The metrics of these events follow from the status.
@@ -208,6 +210,7 @@ impl NodeMetrics {
             | NodeEvent::SnapshotInstalled { .. }
             | NodeEvent::StateMachineStopped { .. }
             | NodeEvent::Leading { .. }
+            | NodeEvent::AdviceChanged { text: None, .. }
             | NodeEvent::PeerUp { .. }
             | NodeEvent::PeerDown { .. }
             | NodeEvent::Failed(_) => {}

@@ -78,6 +78,7 @@ fn each_event_and_transfer_has_its_own_counter() {
         (Of::Truncated { from: 1 }, "truncations"),
         (Of::SnapshotFailed { why: why.into() }, "snapshots_failed"),
         (Of::AdviceChanged { kind: AdviceKind::Repair, text: Some(why.into()) }, "advice"),
+        (Of::AdviceChanged { kind: AdviceKind::LeftOut, text: Some(why.into()) }, "advice_to_add"),
         (Of::DiskStalls, "disk_stalls"),
     ] {
         (0..2).for_each(|_| context.metrics.count(&event));
