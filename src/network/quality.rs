@@ -14,6 +14,8 @@ pub(crate) struct LinkQuality {
     pub(crate) usual_round_trip: Micros,
     /// The share of this node's packets to the peer that were lost.
     pub(crate) lost_percent: u64,
+    /// Each of the last five seconds had losses.
+    pub(crate) loses_each_second: bool,
 }
 
 impl LinkQuality {
@@ -31,6 +33,10 @@ pub(crate) struct LinkQualities(Arc<Mutex<BTreeMap<NodeId, LinkQuality>>>);
 impl LinkQualities {
     pub(crate) fn of(&self, peer: NodeId) -> Option<LinkQuality> {
         lock(&self.0).get(&peer).copied()
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, LinkQuality> {
+        lock(&self.0).clone()
     }
 
     /// The peer with the longest round trip.

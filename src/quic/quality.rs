@@ -49,6 +49,7 @@ impl History {
             usual_round_trip: self.usual_round_trip?,
             // A loss may be found in a later sample than its packet was sent in.
             lost_percent: 100 * lost / sent.max(lost).max(1),
+            loses_each_second: self.samples.iter().filter(|sample| sample.lost > 0).count() == WINDOW_SAMPLES,
         })
     }
 }
@@ -105,6 +106,16 @@ mod tests {
             history.quality().is_some()
         });
         assert_eq!(is_known, [true, true, true, true, false]);
+    }
+
+    #[test]
+    fn a_burst_is_no_lasting_loss() {
+        let mut history = History::default();
+        let lasting = [90, 90, 0, 6, 6, 6, 6, 6, 0].map(|lost| {
+            history.push(sample(lost, 200));
+            history.quality().expect("measured").loses_each_second
+        });
+        assert_eq!(lasting, [false, false, false, false, false, false, false, true, false]);
     }
 
     #[test]

@@ -26,7 +26,8 @@ const GOOD_LINK: &str = "this leader has a good link to a peer again";
 const STALLS: &str = "makes no progress";
 const ADVANCES: &str = "makes progress again";
 
-const GOOD: LinkQuality = LinkQuality { round_trip: 300, usual_round_trip: 200, lost_percent: 0 };
+const GOOD: LinkQuality =
+    LinkQuality { round_trip: 300, usual_round_trip: 200, lost_percent: 0, loses_each_second: false };
 pub(super) const LOSSY: LinkQuality = LinkQuality { lost_percent: 35, ..GOOD };
 const QUEUED: LinkQuality = LinkQuality { round_trip: 150 * MILLI, ..GOOD };
 
@@ -175,7 +176,7 @@ fn a_leader_suggests_its_own_network_while_all_links_are_bad() {
 
 #[test]
 fn a_leader_does_not_suggest_its_own_network_if_a_peer_may_be_at_fault() {
-    let distant = LinkQuality { round_trip: 280 * MILLI, usual_round_trip: 140 * MILLI, lost_percent: 1 };
+    let distant = LinkQuality { round_trip: 280 * MILLI, usual_round_trip: 140 * MILLI, lost_percent: 1, ..GOOD };
     let busy = LinkQuality { round_trip: 50 * MILLI, ..GOOD };
     for (links, has_dead_peer) in [
         (&[LOSSY][..], false),
@@ -194,6 +195,26 @@ fn a_leader_does_not_suggest_its_own_network_if_a_peer_may_be_at_fault() {
         drivers.pass(10 * SECOND);
         assert_eq!(drivers.leader(), Some(leader));
         assert_lines(&take(&logged, &[OWN_NETWORK, GOOD_LINK]), &[]);
+    }
+}
+
+#[test]
+fn one_link_that_keeps_losing_packets_is_named_by_its_sender() {
+    let (mut drivers, leader) = led();
+    let logged = Logged::at(LevelFilter::INFO);
+    for node in [leader, others(leader)[0]] {
+        let mut lines_after = |seconds, lost_percent, loses_each_second| {
+            measure(&drivers, node, &[LinkQuality { lost_percent, loses_each_second, ..GOOD }, GOOD]);
+            drivers.pass(seconds * SECOND);
+            logged.take()
+        };
+
+        assert_lines(&lines_after(6, 60, false), &[]);
+        assert_lines(&lines_after(6, 4, true), &[]);
+        let fields = format!("node={node} peer={} rtt_ms=0.3 lost_percent=5 ", others(node).iter().min().expect("two"));
+        assert_lines(&lines_after(35, 5, true), &[&["keeps losing packets", &fields], &["repeats=1"], &["repeats=2"]]);
+        assert_lines(&lines_after(6, 3, false), &[]);
+        assert_lines(&lines_after(6, 0, false), &[&["no longer loses packets"]]);
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) enum Line {
     CaughtUp { peer: NodeId, took: Micros },
     AllLinksBad { links: Vec<(NodeId, LinkQuality)> },
     GoodLink { peer: NodeId },
+    Lossy { peer: NodeId },
+    NoLongerLossy { peer: NodeId },
     ClockStep { seconds: i64 },
 }
 
@@ -39,6 +41,8 @@ impl Line {
             | Self::OneWay { peer, .. }
             | Self::Heard { peer, .. }
             | Self::NeedsSnapshot { peer }
+            | Self::Lossy { peer }
+            | Self::NoLongerLossy { peer }
             | Self::GoodLink { peer } => Some(peer),
             _ => None,
         }
@@ -49,9 +53,10 @@ impl Record<Line> {
     pub(super) fn log(&self, node: NodeId, links: &LinkQualities) {
         let link = self.line.link_to().and_then(|peer| links.of(peer));
         macro_rules! log {
-            ($text:literal $(, $field:ident = $value:expr)*) => {
+            ($text:literal $($fields:tt)*) => { log!(info, $text $($fields)*) };
+            ($level:ident, $text:literal $(, $field:ident = $value:expr)*) => {
                 log_record!(
-                    info,
+                    $level,
                     TARGET,
                     self,
                     [
@@ -106,26 +111,24 @@ impl Record<Line> {
             Line::CaughtUp { peer, took } => {
                 log!("a follower has caught up after a snapshot", peer = peer, leader = node, took_ms = ms(took))
             }
-            Line::AllLinksBad { ref links } => log_record!(
+            Line::AllLinksBad { ref links } => log!(
                 warn,
-                TARGET,
-                self,
-                [node, links = list(links.iter().map(describe_link))],
                 "the links to all peers lose packets or are far slower than usual, although each peer still answers: \
-                 check this leader's own network"
+                 check this leader's own network",
+                links = list(links.iter().map(describe_link))
             ),
             Line::GoodLink { peer } => {
                 log!("this leader has a good link to a peer again", peer = peer, leader = node)
             }
-            Line::ClockStep { seconds } => log_record!(
-                warn,
-                TARGET,
-                self,
-                [node, step_s = seconds],
-                "the wall clock of this node has stepped {} by {} s",
-                if seconds < 0 { "back" } else { "forward" },
-                seconds.unsigned_abs()
-            ),
+            Line::Lossy { peer } => {
+                log!(warn, "the link to a peer keeps losing packets: check the network between both", peer = peer)
+            }
+            Line::NoLongerLossy { peer } => log!("the link to a peer no longer loses packets", peer = peer),
+            Line::ClockStep { seconds } => {
+                let way = if seconds < 0 { "back" } else { "forward" };
+                let by = seconds.unsigned_abs();
+                log!(warn, "the wall clock of this node has stepped {way} by {by} s", step_s = seconds)
+            }
         }
     }
 }

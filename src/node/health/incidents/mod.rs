@@ -1,9 +1,8 @@
 //! The lines at the default level by which the log alone explains an incident. A healthy cluster has none.
 //!
 //! [`Incidents`] reads the core a few times a second, and whenever its term or leader changes. It passes plain numbers
-//! to the parts that decide: `leader`, `campaigns`, `contact`, `catch_up`, `own_network` and `wall_clock`. Each has a
-//! [`Subject`], which limits its lines. `changes` compares committed configurations, and `line` has the texts. None of
-//! this changes what a node does.
+//! to the parts that decide, which are the modules here. Each has a [`Subject`], which limits its lines. `changes`
+//! compares committed configurations, and `line` has the texts. None of this changes what a node does.
 
 mod campaigns;
 mod catch_up;
@@ -11,6 +10,7 @@ mod changes;
 mod contact;
 mod leader;
 mod line;
+mod losses;
 mod own_network;
 mod wall_clock;
 
@@ -29,6 +29,7 @@ use changes::Changes;
 use contact::Contact;
 use leader::Leader;
 use line::Line;
+use losses::Losses;
 use own_network::{ANSWER_GRACE, OwnNetwork};
 use wall_clock::WallClock;
 
@@ -46,6 +47,7 @@ pub(crate) struct Incidents {
     links: LinkQualities,
     pauses: Subject<Line>,
     wall_clock: WallClock,
+    losses: BTreeMap<NodeId, Losses>,
     own_network: OwnNetwork,
     leader: Leader,
     campaigns: Campaigns,
@@ -131,6 +133,9 @@ impl Incidents {
         let node = core.me().node;
         let look = self.look_at(core, now);
         self.wall_clock.observe(look, wall);
+        for (peer, link) in self.links.all() {
+            self.losses.entry(peer).or_default().observe(look, peer, link);
+        }
 
         let (seen_term, seen_leader) = std::mem::replace(&mut self.seen, (core.term(), core.leader()));
         let has_led = seen_leader == Some(node);
@@ -206,8 +211,9 @@ impl Incidents {
             .followers
             .values_mut()
             .flat_map(|follower| [&mut follower.contact.subject, &mut follower.catch_up.subject]);
+        let losses = self.losses.values_mut().map(|losses| &mut losses.subject);
 
-        for subject in own.into_iter().chain(followers) {
+        for subject in own.into_iter().chain(followers).chain(losses) {
             if let Some(record) = subject.take_due(now) {
                 record.log(node, &self.links);
             }

@@ -8,7 +8,7 @@ use crate::node::health::subject::{Look, Subject};
 use crate::types::{Micros, NodeId};
 
 /// The share of lost packets from which on a link is bad. Congestion control alone causes less.
-const LOST_PERCENT: u64 = 5;
+pub(super) const LOST_PERCENT: u64 = 5;
 /// A round trip is far above the usual one from this multiple on, and only if it is also this much longer.
 const LATE_FACTOR: u64 = 3;
 const LATE_BY: Micros = 100_000;
