@@ -44,6 +44,10 @@ pub(crate) struct Progress {
     /// The time since the leader was last asked for it.
     unasked_for: Micros,
     lag: Lag,
+    /// The last entry at the last look.
+    last_index: LogIndex,
+    /// One bit for each recent look, which is set if an entry had waited for its sync since the look before.
+    disk_waits: u32,
     leader_status: RepeatedQuery,
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
@@ -184,6 +188,8 @@ impl Progress {
         }
         self.note_commit(core.commit());
         self.lag.observe(elapsed, self.known_commit, applied);
+        let waits = core.durable() < std::mem::replace(&mut self.last_index, core.last().index);
+        self.disk_waits = (self.disk_waits << 1) | u32::from(waits);
 
         let status = self.leader_status.take_response();
         let other = if core.is_leader() {
@@ -246,7 +252,10 @@ impl Progress {
         let core = facts.core;
         // The stage before which the entries have spent most of their wait.
         let explains = |reached: LogIndex| 2 * self.lag.at(reached) > self.lag.own();
-        let (cause, peer) = if explains(core.commit()) {
+        // A leader sends no more while a follower has not synced what it has.
+        let (cause, peer) = if explains(core.commit()) && self.disk_waits.count_ones() >= u32::BITS / 4 {
+            ("this node's disk is slow", None)
+        } else if explains(core.commit()) {
             ("the entries have not arrived", core.leader())
         } else if facts.context.machine.on_disk && explains(core.durable()) {
             ("the store waits for the syncs of the log", None)

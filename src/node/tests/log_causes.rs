@@ -259,6 +259,18 @@ fn a_node_that_is_behind_tells_missing_entries_from_a_slow_state_machine() {
 }
 
 #[test]
+fn a_follower_whose_disk_holds_up_its_entries_does_not_blame_the_network() {
+    let (mut drivers, leader) = led();
+    let logged = Logged::at(LevelFilter::INFO);
+    drivers.node_mut(others(leader)[0]).disk_stalls = true;
+    for _ in 0..40 {
+        drivers.command(leader, &"x".repeat(1 << 20)).expect("committed");
+    }
+    drivers.pass(10 * SECOND);
+    assert_lines(&take(&logged, &["this node is behind"]), &[&["cause=\"this node's disk is slow\""]]);
+}
+
+#[test]
 fn a_store_that_waits_for_its_log_is_not_called_slow() {
     let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(|| DiskLedgerWorkload.machine(), 3, options, |_| ());
