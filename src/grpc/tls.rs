@@ -28,10 +28,10 @@ use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_c
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
-#[cfg(feature = "grpc")]
-pub(super) use company::ClientTrust;
 use company::Company;
 pub use company::ExpectedServer;
+#[cfg(feature = "grpc")]
+pub(super) use company::{ClientTrust, SHOWN};
 use reloading::Reloading;
 
 /// What a reload of the client edge's certificates did to the connections.

@@ -1,5 +1,6 @@
 //! Learns who the client of a new connection is, through TLS or from the kind of listener.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use super::overload::{Flow, Overload};
 use super::trust::Trust;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::{Authentication, Role};
+use crate::grpc::tls::SHOWN;
 use crate::quic::company::verifier::explain;
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
@@ -82,20 +84,33 @@ pub(super) async fn handshake(
     };
 
     let in_force = trust.in_force();
-    let accepted = tokio::select! {
+    let accepting = async { (accept_tls(stream, &in_force.acceptor, overload).await, SHOWN.with(Cell::take)) };
+    let (accepted, shown) = tokio::select! {
         biased;
-        accepted = accept_tls(stream, &in_force.acceptor, overload) => accepted,
+        accepted = SHOWN.scope(Cell::default(), accepting) => accepted,
         () = step_timeout(&overload.handshakes) => return Err(Some("the TLS handshake took too long".to_owned())),
     };
+    let naming = |why| with_names(why, shown.as_deref());
     let tls = accepted.map_err(|error| {
         let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
-        (!gone.contains(&error.kind())).then(|| format!("TLS: {}", explain(error)))
+        (!gone.contains(&error.kind())).then(|| naming(format!("TLS: {}", explain(error))))
     })?;
 
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
-    let (caller, registration) = trust.admit(&in_force, chain, from)?;
+    let (mut caller, registration) = trust.admit(&in_force, chain, from).map_err(naming)?;
+    if let Authentication::Refused { why } = &mut caller {
+        *why = naming(std::mem::take(why));
+    }
     Ok((Box::new(tls), caller, registration))
+}
+
+/// Adds the names in a refused certificate. A stranger has chosen them, so their length is limited.
+fn with_names(why: String, certificate: Option<&[u8]>) -> String {
+    let Some(Ok((_, parsed))) = certificate.map(x509_parser::parse_x509_certificate) else {
+        return why;
+    };
+    format!("{why} (subject: {:.200}; issuer: {:.200})", parsed.subject().to_string(), parsed.issuer().to_string())
 }
 
 /// The costly part waits for a turn of an overloaded edge. A client gets none until it has sent its whole hello, or

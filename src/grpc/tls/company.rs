@@ -1,11 +1,12 @@
 //! A company's certificates at the client edge, for nodes and for clients.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use rustls::client::{WantsClientCert, verify_server_name};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{ClientConfig, ConfigBuilder, Error, WantsVerifier};
+use rustls::{ClientConfig, ConfigBuilder, DistinguishedName, Error, WantsVerifier};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
@@ -148,6 +149,11 @@ impl EdgeIdentity {
     }
 }
 
+tokio::task_local! {
+    /// The certificate that the client of this task's handshake has shown. rustls forgets one that it refuses.
+    pub(in crate::grpc) static SHOWN: Cell<Option<CertificateDer<'static>>>;
+}
+
 /// The CAs whose clients may connect. A client's name then gives its role, by the rule of the trust that accepted it.
 #[derive(Clone)]
 pub(in crate::grpc) enum ClientTrust {
@@ -207,25 +213,31 @@ impl ClientTrust {
     /// Verifies every certificate that a client shows. A client without one is let in for the health service only:
     /// probes carry none.
     pub(in crate::grpc) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        let trust = self.clone();
+        client_verifier(self.hints(), false, move |chain, now| {
+            let _ = SHOWN.try_with(|shown| shown.set(Some(chain.leaf.clone().into_owned())));
+            trust.verify(chain, now).map(drop)
+        })
+    }
+
+    /// The subjects of the CAs from which a client should choose its certificate.
+    fn hints(&self) -> Vec<DistinguishedName> {
         match self {
-            Self::Own(own) => Arc::clone(own),
+            Self::Own(own) => own.root_hint_subjects().to_vec(),
             Self::Company(cas, own) => {
                 let mut hints = cas.subjects();
-                let trust = self.clone();
                 hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
-                client_verifier(hints, false, move |chain, now| trust.verify(chain, now).map(drop))
+                hints
             }
             Self::Narrowed { trust, required, .. } => {
-                let mut hints = trust.verifier().root_hint_subjects().to_vec();
+                let mut hints = trust.hints();
                 // A client with several certificates would choose one from a CA that was removed.
-                for other in required.iter().map(Self::verifier) {
-                    let fewer = other.root_hint_subjects();
+                for fewer in required.iter().map(Self::hints) {
                     if fewer.iter().all(|name| hints.iter().any(|hint| hint.as_ref() == name.as_ref())) {
-                        hints = fewer.to_vec();
+                        hints = fewer;
                     }
                 }
-                let narrowed = self.clone();
-                client_verifier(hints, false, move |chain, now| narrowed.verify(chain, now).map(drop))
+                hints
             }
         }
     }

@@ -2,10 +2,14 @@
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls_pki_types::ServerName;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use super::*;
 use crate::grpc::ExpectedServer;
+use crate::grpc::server::handshake::{Security, handshake};
+use crate::grpc::server::listener::Accepted;
+use crate::grpc::server::overload::Overload;
 use crate::quic::certs::{GeneratedCerts, PemPair, generate};
 use crate::quic::company::test_ca::{Leaf, TestCa};
 
@@ -117,6 +121,32 @@ async fn only_an_exact_name_of_the_table_gives_a_role() {
         (&["spiffe://example.org/Billing"], unlisted("spiffe://example.org/Billing")),
     ] {
         assert_eq!(site.callers(&site.clients.issue(names)).await, [&*expected; 2]);
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_subject_and_the_issuer_of_the_certificate() {
+    let site = Site::new();
+    let [edge, _] = site.edges(&site.servers.issue(&[HOST]));
+    let security = Security::Tls(Arc::new(site.trust(&edge)));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+
+    for (ca, issuer) in [(&TestCa::new("strangers"), "strangers"), (&site.clients, "clients")] {
+        let [client, _] = site.clients(&ca.issue(&["unlisted.test"]), &ExpectedServer::DialledHost);
+        let tls = client.client().expect("a client").renewed();
+        let connector = TlsConnector::from(tls.fallback.unwrap_or(tls.config));
+        let near = TcpStream::connect(address).await.expect("connected");
+        let (far, from) = listener.accept().await.expect("accepted");
+        let (connections, overload) = (Arc::default(), Overload::for_tests());
+
+        let dialled = connector.connect(HOST.try_into().expect("a host"), near);
+        let (_dialled, accepted) =
+            tokio::join!(dialled, handshake(Accepted::Tcp(far, from), &security, &connections, &overload));
+        let (Err(Some(why)) | Ok((_, Authentication::Refused { why }, _))) = accepted else {
+            panic!("the client of {issuer} is not refused");
+        };
+        assert!(why.contains(" (subject: CN=") && why.ends_with(&format!("; issuer: CN={issuer})")), "{why}");
     }
 }
 
