@@ -95,48 +95,53 @@ mod tests {
         path
     }
 
-    /// Removes the file, and returns the length that it is left with. `None` if this system frees files at once.
-    fn len_after_removal(path: &Path) -> Option<u64> {
-        let large = LargeFile::open(path)?;
+    /// Whether files in this directory are freed in steps. Elsewhere there is nothing to test.
+    fn frees_in_steps(dir: &Path) -> bool {
+        let kind = file_system(&File::open(dir).expect("opened")).expect("its type");
+        matches!(kind, Some(EXT4 | XFS)) && cfg!(any(target_arch = "x86_64", target_arch = "aarch64"))
+    }
+
+    /// Removes the file, and returns the length that it is left with.
+    fn len_after_removal(path: &Path) -> u64 {
+        let large = LargeFile::open(path).expect("a large file");
         fs::remove_file(path).expect("removed");
         let same = large.file.try_clone().expect("a duplicate");
-        is_open_elsewhere(&same)?;
         large.free(|| false).expect("freed");
-        Some(same.metadata().expect("its length").len())
+        same.metadata().expect("its length").len()
     }
 
     #[test]
     fn only_a_file_that_nothing_else_uses_is_shrunk() {
         let dir = tempfile::tempdir().expect("a directory");
+        if !frees_in_steps(dir.path()) {
+            return;
+        }
         let new_file = || large_file(dir.path());
         // A process that another test is starting holds this one's descriptors for a moment.
-        let lens: Option<Vec<_>> = (0..5).map(|_| len_after_removal(&new_file())).collect();
-        let Some(lens) = lens else {
-            return;
-        };
+        let lens: Vec<_> = (0..5).map(|_| len_after_removal(&new_file())).collect();
         assert!(lens.contains(&0), "{lens:?}");
 
         let path = new_file();
         let reader = File::open(&path).expect("opened");
-        assert_eq!(len_after_removal(&path), Some(LEN), "it is open");
+        assert_eq!(len_after_removal(&path), LEN, "it is open");
         drop(reader);
 
         let path = new_file();
         let mapped = memmap2::MmapOptions::new().map_raw_read_only(&File::open(&path).expect("opened"));
         let mapped = mapped.expect("mapped");
-        assert_eq!(len_after_removal(&path), Some(LEN), "it is mapped");
+        assert_eq!(len_after_removal(&path), LEN, "it is mapped");
         drop(mapped);
 
         let path = new_file();
         fs::hard_link(&path, dir.path().join("link")).expect("linked");
-        assert_eq!(len_after_removal(&path), Some(LEN), "it has another name");
+        assert_eq!(len_after_removal(&path), LEN, "it has another name");
 
         let path = new_file();
         let mut copier = Command::new("cat");
         copier.stdin(File::open(&path).expect("opened"));
         let child = copier.stdout(Stdio::piped()).spawn().expect("started");
         drop(copier);
-        assert_eq!(len_after_removal(&path), Some(LEN), "a process reads it");
+        assert_eq!(len_after_removal(&path), LEN, "a process reads it");
         let copy = child.wait_with_output().expect("its output").stdout;
         assert_eq!(copy.len() as u64, LEN);
     }
@@ -153,10 +158,11 @@ mod tests {
     #[test]
     fn a_stop_ends_the_steps() {
         let dir = tempfile::tempdir().expect("a directory");
-        let path = large_file(dir.path());
-        let Some(large) = LargeFile::open(&path) else {
+        if !frees_in_steps(dir.path()) {
             return;
-        };
+        }
+        let path = large_file(dir.path());
+        let large = LargeFile::open(&path).expect("a large file");
         fs::remove_file(path).expect("removed");
         let same = large.file.try_clone().expect("a duplicate");
         let len = || same.metadata().expect("its length").len();
