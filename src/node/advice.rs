@@ -91,8 +91,9 @@ impl NodeContext {
         let mut unconnected = published.awaited.iter().filter(|peer| !peer.connected);
         let refusing = unconnected.find(|peer| transport.has_other_life(peer.node))?;
         Some(format!(
-            "node {} refuses this node, because another data directory with its id is connected: stop the old node if \
-             this one is to replace it. One that has died counts as connected for up to 10 s",
+            "node {} refuses this node, because another data directory with its id is connected, or was: stop the old \
+             node if this one is to replace it. If that has stopped and the refusal lasts for a minute, this \
+             directory was copied: start with a new one",
             refusing.node
         ))
     }

@@ -138,7 +138,10 @@ impl CloseCode {
             Self::Role => "use the node's peer certificate (node-<id>/peer.pem)",
             Self::RolledBack => "the data directory is an old copy: delete it and use replace for this node",
             Self::Removed => "this node was removed from the cluster: delete its directory",
-            Self::SecondIncarnation => "two directories claim one node id: stop one of them, or use replace",
+            Self::SecondIncarnation => {
+                "two data directories have run with one node id: stop the copy. If it has stopped and the refusals go \
+                 on, `replace` the node that is refused"
+            }
             Self::Revoked => "issue a new certificate for this node",
             Self::Malformed
             | Self::TooLarge

@@ -272,7 +272,7 @@ async fn data_dir_does_not_lead_away_from_a_log() {
     for command in [&check[..], &["serve"]] {
         let refused = run(command, &other).await.expect("refused");
         let names = |dir: &Path| refused.contains(&format!("{},", dir.display()));
-        assert!(names(&own) && names(&other), "{refused}");
+        assert!(names(&own) && names(&other) && refused.contains("[node] data_dir"), "{refused}");
     }
     assert!(!other.exists());
     assert_eq!(run(&check, &own).await, None);

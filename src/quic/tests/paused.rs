@@ -468,6 +468,7 @@ async fn a_member_behind_its_running_copy_is_not_called_an_old_copy() {
         close(&copy.connection, CloseCode::Shutdown);
         sleep(MOMENT).await;
         assert_eq!(dial_in(&local, &original, LinkClass::Control, 5).await.err(), Some(code));
+        assert_eq!(code.advice().contains("If it has stopped"), code == CloseCode::SecondIncarnation);
     }
 }
 

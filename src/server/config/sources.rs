@@ -165,8 +165,8 @@ fn check_no_log_is_left(hidden: &Path, chosen: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "the variable DATA_DIR leads away from {}, which has a log, to {}, which has none: unset it, or name the \
-         directory that you want with --data-dir or CONVEYOR_RAFT__NODE__DATA_DIR",
+        "the variable DATA_DIR leads away from {}, which has a log, to {}, which has none: unset it, or write the \
+         directory that you want as [node] data_dir in the settings file",
         hidden.display(),
         chosen.display()
     )))
