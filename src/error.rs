@@ -185,7 +185,7 @@ impl ProposeError {
 /// What is known of a command whose outcome is not.
 pub(crate) fn unknown_text(index: LogIndex, term: Term) -> String {
     match index {
-        0 => "the command was passed on, and no answer came".to_owned(),
+        0 => "the command was forwarded, and no answer came".to_owned(),
         _ => format!("appended at index {index} in term {term}"),
     }
 }
@@ -239,7 +239,7 @@ pub enum LeadershipError {
 #[non_exhaustive]
 pub enum MembersError {
     /// The node of the call is no voter.
-    #[error("this node is no voter, so it cannot change the members: make the call at a voter")]
+    #[error("this node is not a voter, so it cannot change the members: make the call at a voter")]
     NotVoter,
     /// No node with this ID was waiting by the deadline.
     #[error(

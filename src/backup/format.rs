@@ -104,7 +104,7 @@ const _: () = assert!(size_of::<Head>() == HEAD_LEN);
 pub(super) enum HeadError {
     #[error("the head is incomplete")]
     Incomplete,
-    #[error("it is no backup")]
+    #[error("it is not a backup")]
     Magic,
     #[error("the checksum of its head does not match")]
     Checksum,

@@ -29,7 +29,7 @@ pub enum ClientError {
         why: String,
     },
     /// The deadline passed, and nothing entered a log.
-    #[error("nothing was done in time: {why}")]
+    #[error("timed out, and nothing was applied: {why}")]
     Deadline {
         /// The last error.
         why: String,
@@ -37,7 +37,7 @@ pub enum ClientError {
     /// The command was applied exactly once, but its response is no longer available, or this client cannot decode it.
     /// The latter happens if the nodes run a newer version of the state machine, and the client logs the first such
     /// error as a warning.
-    #[error("applied; its answer was not kept, or this client cannot decode it")]
+    #[error("the command was applied, but its response was not kept or this client cannot decode it")]
     AnswerNotKept,
     /// The session does not accept the command, usually because it has expired. Open another one.
     ///

@@ -92,7 +92,7 @@ pub(crate) struct NodeContext {
     /// The commands that may wait for one sync of the log without holding each other up.
     /// The driver writes it for the client edge.
     pub(super) commands_per_sync: Arc<AtomicU64>,
-    /// What is in use of each budget, for tests of what is given back. Each part declares its own here.
+    /// What is in use of each budget, for leak tests. Each part declares its own here.
     pub(crate) in_use: InUse,
     /// Digests of the state at certain indexes. The applier notes them, and the driver takes them.
     pub(crate) digests: StateDigests,
@@ -241,7 +241,7 @@ impl NodeContext {
         NodeLabels::new(self.cluster, self.me.node)
     }
 
-    /// Declares the budgets that are kept here, for tests of what is given back.
+    /// Declares the budgets that are kept here, for leak tests.
     pub(super) fn declare_budgets(self: &Arc<Self>) {
         let declare = |what, used: fn(&Self) -> usize| self.in_use.declare_budget(what, self, used);
         declare("what waits for the driver", |context| context.inbox.len());

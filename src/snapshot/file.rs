@@ -168,7 +168,7 @@ pub(crate) enum FileError {
     Io(String),
     #[error("it is cut short")]
     CutShort,
-    #[error("it is no snapshot")]
+    #[error("it is not a snapshot")]
     Magic,
     #[error("its format version is {0}, this program reads {REPLICA_FORMAT}")]
     Version(u32),

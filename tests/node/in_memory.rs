@@ -345,5 +345,5 @@ async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
     until("no advice", || new.nodes().iter().all(has_no_advice)).await;
     compact(new.node(3)).await;
     let why = draft.try_restart(3).await.expect_err("refused").to_string();
-    assert!(why.contains("another digest"), "{why}");
+    assert!(why.contains("does not match its digest"), "{why}");
 }

@@ -121,7 +121,7 @@ impl Trust {
         });
         let report = replaced.inspect_err(|_| self.revoke(&identity.revocations()))?;
 
-        // Operators switch to a new CA once they see the usual line.
+        // A partial reload is logged differently, since operators take the usual line as the signal to switch CAs.
         let outcome = match identity.is_partial() {
             true => "client edge certificates are only partly in force: see `config check`",
             false => "reloaded client edge certificates",

@@ -43,7 +43,7 @@ pub(super) enum RebuildError {
     Entry(#[from] EntryError),
     #[error("the log ends at entry {0}")]
     LogEnds(LogIndex),
-    #[error("the node stops")]
+    #[error("the node is stopping")]
     Cancelled,
     #[error("{0}")]
     Panicked(String),

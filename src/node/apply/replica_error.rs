@@ -48,7 +48,7 @@ pub(crate) enum EntryError {
     /// The state machine panicked, or its store refused the command.
     #[error("{0}")]
     Machine(String),
-    #[error("a temporary error of its store has not passed: {0}")]
+    #[error("its store keeps returning a temporary error: {0}")]
     GaveUp(String),
 }
 
@@ -61,7 +61,7 @@ pub(crate) enum LoadError {
     OtherCluster,
     #[error(transparent)]
     Unsupported(Unsupported),
-    #[error("it is cut short within its sessions")]
+    #[error("it is truncated within its sessions")]
     SessionsCutShort,
     #[error(transparent)]
     Sessions(#[from] SessionsError),
@@ -73,7 +73,7 @@ pub(crate) enum LoadError {
     Ignored(String),
     #[error("bytes are left over after its state")]
     LeftOver,
-    #[error("its state has another digest than it says")]
+    #[error("its state does not match its digest")]
     Digest,
     #[error(transparent)]
     Store(#[from] StoreFailure),
@@ -111,9 +111,9 @@ fn advice_for(why: &str) -> &'static str {
 /// Why a reader gets no view of the state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ViewError {
-    #[error("the state machine's store opens no view: {0}")]
+    #[error("the state machine's store cannot open a view: {0}")]
     Store(String),
-    #[error("the node has ended")]
+    #[error("the node has stopped")]
     Ended,
     /// The state machine panicked in this reader's call, which the driver does not know yet.
     #[error(transparent)]

@@ -212,7 +212,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if check.has_logged_stall && self.core.is_leader() && !self.core.is_transferring() {
             tracing::warn!(
                 node = self.context.me.node,
-                "leads on and waits for its disk: no other voter could take over"
+                "this node remains the leader although its disk has stalled: no other voter could take over"
             );
         }
     }

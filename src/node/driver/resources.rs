@@ -1,4 +1,4 @@
-//! What the driver holds of its budgets, for tests of what is given back.
+//! What the driver holds of its budgets, for leak tests.
 
 use super::Driver;
 use crate::in_use::Used;

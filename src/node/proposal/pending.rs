@@ -188,7 +188,7 @@ fn forward_outcome(id: LogId, outcome: Outcome, encode: fn(&AnyResponse) -> Vec<
 /// The appended proposals in the order of the log. The driver adds and expires them, the applier answers them.
 pub(crate) struct PendingProposals {
     proposals: Mutex<VecDeque<PendingProposal>>,
-    /// No deadline is earlier. Changed with the lock held.
+    /// A lower bound of all deadlines. Changed with the lock held.
     next_deadline: AtomicU64,
 }
 

@@ -40,11 +40,11 @@ pub(crate) enum SystemEntry {
 /// Why a payload is not a system entry that this release knows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SystemEntryError {
-    #[error("an entry of the system's own is cut short")]
+    #[error("a system entry is truncated")]
     CutShort,
     #[error("a system entry of version {0}: written by a newer release")]
     Version(u8),
-    #[error("a system entry of kind {0} with more in it: written by a newer release")]
+    #[error("a system entry of kind {0} with trailing bytes: written by a newer release")]
     Length(u8),
     #[error("a system entry of kind {0}: written by a newer release")]
     Kind(u8),
@@ -126,7 +126,7 @@ mod tests {
 
         for short in [&[][..], &[1]] {
             let why = SystemEntry::decode(short).expect_err("nothing in it");
-            assert!(why.to_string().contains("cut short"), "{why}");
+            assert!(why.to_string().contains("truncated"), "{why}");
         }
     }
 }

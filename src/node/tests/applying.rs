@@ -173,7 +173,7 @@ fn restore<S: StateMachine>(machine: S, state: &'static [u8], digest: u128, tail
 #[test]
 fn a_snapshot_is_restored_only_whole_and_with_its_digest_if_the_store_has_one() {
     let (taken, left_over) = ("Ok(())", "bytes are left over after its state");
-    let differs = "its state has another digest than it says";
+    let differs = "its state does not match its digest";
     assert_eq!(restore(on_disk(true), &[7], 7, &[]), taken);
     assert_eq!(restore(on_disk(true), &[7, 0], 7, &[]), left_over);
     assert_eq!(restore(on_disk(true), &[7], 7, &[0]), left_over);

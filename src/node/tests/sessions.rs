@@ -240,7 +240,7 @@ fn a_start_takes_no_snapshot_of_another_cluster_or_with_a_wrong_digest() {
             folder.choose(LogId::default(), |_| true, take)
         });
         let restored = restored.map(|(_, head)| head.last.index);
-        let restored = restored.map_err(|why| why.to_string().contains("another digest"));
+        let restored = restored.map_err(|why| why.to_string().contains("does not match its digest"));
         assert_eq!(restored, expected, "{snapshots:?}");
     }
 }

@@ -48,7 +48,7 @@ pub enum ReloadError {
         me: NodeId,
     },
     /// The transport has ended.
-    #[error("the transport has ended")]
+    #[error("the transport has stopped")]
     Stopped,
 }
 
@@ -86,7 +86,7 @@ impl Shared {
     }
 
     pub(crate) fn reload(&self, new: Credentials) -> Result<ReloadReport, ReloadError> {
-        // Operators switch to a new CA once they see the usual line.
+        // A partial reload is logged differently, since operators take the usual line as the signal to switch CAs.
         let outcome = match new.is_partial() {
             true => "peer credentials are only partly in force: see `config check`",
             false => "reloaded peer credentials",

@@ -210,7 +210,7 @@ fn a_file_is_read_only_after_a_valid_end() {
 #[test]
 fn wrong_lengths_and_other_files_are_refused_before_they_are_read() {
     for (at, number, why) in [
-        (0, 0, "it is no snapshot"),
+        (0, 0, "it is not a snapshot"),
         (12, 8, "the length of its head is wrong"),
         (12, 1000, "the length of its head is wrong"),
         (128, CHUNK as u32 + 1, "the checksum of a snapshot's chunk does not match"),

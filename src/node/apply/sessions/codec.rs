@@ -28,11 +28,11 @@ pub(super) fn hash_clock(leaderless_us: Micros) -> u128 {
 /// Why the sessions of a snapshot cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SessionsError {
-    #[error("its sessions are cut off")]
+    #[error("its sessions are truncated")]
     CutOff,
     #[error("its sessions are of version {0}, this release reads {VERSION}")]
     Version(u8),
-    #[error("a session is in it twice")]
+    #[error("it has a duplicate session")]
     Duplicate,
     #[error("bytes are left over after its sessions")]
     LeftOver,

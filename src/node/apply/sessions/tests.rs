@@ -227,7 +227,7 @@ fn damaged_tables_are_refused() {
 
     for len in 1..bytes.len() {
         let why = Sessions::decode(LIMITS, &bytes[..len]).expect_err("cut off");
-        assert_eq!(why.to_string(), "its sessions are cut off");
+        assert_eq!(why.to_string(), "its sessions are truncated");
     }
 
     let mut newer = bytes.clone();
@@ -241,7 +241,7 @@ fn damaged_tables_are_refused() {
     let mut twice = [&bytes[..], &bytes[13..]].concat();
     twice[9] = 2;
     let why = Sessions::decode(LIMITS, &twice).expect_err("one ID twice");
-    assert!(why.to_string().contains("twice"), "{why}");
+    assert!(why.to_string().contains("duplicate"), "{why}");
 }
 
 /// A table that was just decoded has hashed every record and noted every last use.
