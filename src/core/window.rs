@@ -140,8 +140,8 @@ impl Window {
 
     /// Times out all pending appends. They may still be answered.
     pub(super) fn give_up(&mut self) {
-        let under_way = self.appends.front().zip(self.appends.back()).map(|(oldest, newest)| (oldest.seq, newest.seq));
-        let late = match (self.late, under_way) {
+        let in_flight = self.appends.front().zip(self.appends.back()).map(|(oldest, newest)| (oldest.seq, newest.seq));
+        let late = match (self.late, in_flight) {
             (Some((first, _)), Some((_, last))) => Some((first, last)),
             (before, now) => before.or(now),
         };

@@ -82,14 +82,14 @@ impl NodeContext {
             return None;
         }
         let is_connected = |node| published.awaited.iter().any(|peer| peer.node == node && peer.connected);
-        self.other_life(published).or_else(|| addresses.missing_peers(is_connected))
+        self.id_in_use(published).or_else(|| addresses.missing_peers(is_connected))
     }
 
     /// A sentence about a peer that refuses this blank node, although the credentials and the port are in order.
-    fn other_life(&self, published: &PublishedStatus) -> Option<String> {
+    fn id_in_use(&self, published: &PublishedStatus) -> Option<String> {
         let transport = self.transport.as_ref()?;
         let mut unconnected = published.awaited.iter().filter(|peer| !peer.connected);
-        let refusing = unconnected.find(|peer| transport.has_other_life(peer.node))?;
+        let refusing = unconnected.find(|peer| transport.is_id_in_use(peer.node))?;
         Some(format!(
             "node {} refuses this node, because another data directory with its id is connected, or was: stop the old \
              node if this one is to replace it. If that has stopped and the refusal lasts for a minute, this \

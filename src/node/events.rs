@@ -59,7 +59,7 @@ pub enum NodeEvent {
     },
     /// This leader adds a waiting node
     /// ([`NodeBuilder::auto_join`](super::NodeBuilder::auto_join)).
-    AddedByItself {
+    LearnerAutoAdded {
         /// The node.
         who: ReplicaId,
         /// The address at which the node says that peers reach it.
@@ -152,7 +152,7 @@ impl NodeEvent {
                 tracing::info!(node, index, members, "configuration");
             }
             Self::ChangeRefused { why } => tracing::warn!(node, %why, "change of members refused"),
-            Self::AddedByItself { who, address } => {
+            Self::LearnerAutoAdded { who, address } => {
                 tracing::info!(node, %who, address, "a node that waited is added as a learner");
             }
             Self::LeftOut { who, why } => {

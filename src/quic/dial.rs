@@ -226,7 +226,7 @@ impl Dialer {
         let node = self.peer.node;
         if self.class == LinkClass::Control {
             let is_second = matches!(reason, Reason::Theirs(CloseCode::SecondIncarnation));
-            self.peer.has_other_life.store(is_second, Ordering::Relaxed);
+            self.peer.is_id_in_use.store(is_second, Ordering::Relaxed);
         }
         if reason.is_refusal() {
             let who = Remote::Dialled(node);

@@ -40,7 +40,7 @@ pub(super) struct Peer {
     /// The connected data directory for which an empty one with this ID was last refused, and when.
     pub(super) contested: Mutex<Option<(Incarnation, Instant)>>,
     /// The last control connection to the peer was refused because another directory with this node's ID is connected.
-    pub(super) has_other_life: AtomicBool,
+    pub(super) is_id_in_use: AtomicBool,
     /// The heartbeat interval in the last hello with which the peer answered.
     pub(super) heartbeat_ms: Mutex<Option<u32>>,
     /// A snapshot is being sent, which needs the bulk connection.
@@ -65,7 +65,7 @@ impl Peer {
             changed: Default::default(),
             last_address: Mutex::default(),
             contested: Mutex::default(),
-            has_other_life: AtomicBool::new(false),
+            is_id_in_use: AtomicBool::new(false),
             heartbeat_ms: Mutex::default(),
             bulk: AtomicBool::new(false),
             forwards: Forwards::default(),

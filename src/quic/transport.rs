@@ -432,9 +432,9 @@ impl TransportObserver {
     }
 
     /// Whether a peer has last refused this node because another data directory with its ID is connected there.
-    pub(crate) fn has_other_life(&self, node: NodeId) -> bool {
+    pub(crate) fn is_id_in_use(&self, node: NodeId) -> bool {
         let peer = self.0.known_peer(node);
-        peer.is_some_and(|peer| peer.has_other_life.load(Ordering::Relaxed))
+        peer.is_some_and(|peer| peer.is_id_in_use.load(Ordering::Relaxed))
     }
 
     /// Names the peers that become voters once they are reached. Those that are listed by IP address are dialled where

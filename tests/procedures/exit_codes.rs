@@ -78,7 +78,7 @@ async fn a_change_exits_as_refused_only_if_a_node_has_refused_it() {
 }
 
 #[tokio::test]
-async fn the_certainty_counts_whatever_the_grpc_code() {
+async fn the_exit_code_follows_the_certainty_not_the_grpc_code() {
     let timed_out = proto::HandOverRefused { certainty: Certainty::Unknown as i32, ..Default::default() };
     let applied = proto::SessionRefused { certainty: Certainty::Applied as i32, ..Default::default() };
     for (words, status) in [

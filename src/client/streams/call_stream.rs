@@ -113,7 +113,7 @@ struct BreakOnDrop<T>(Arc<Shared<T>>);
 
 impl<T> Drop for BreakOnDrop<T> {
     fn drop(&mut self) {
-        self.0.break_off("the stream has ended", Certainty::Unknown);
+        self.0.abort("the stream has ended", Certainty::Unknown);
     }
 }
 
@@ -436,7 +436,7 @@ impl<T> Shared<T> {
     }
 
     /// Ends all waits. `sent` is the certainty of the calls that were sent and have no outcome.
-    fn break_off(&self, why: &str, sent: Certainty) {
+    fn abort(&self, why: &str, sent: Certainty) {
         let mut state = self.state();
         self.broken.store(true, Ordering::Release);
         state.broken.get_or_insert_with(|| why.to_owned());
@@ -483,7 +483,7 @@ async fn read_outcomes<R: OutcomeReader>(
     let response = match open(channel, path, Outgoing(Arc::clone(shared))).await {
         Ok(response) => response,
         Err(status) => {
-            shared.break_off(status.message(), certainty(&status));
+            shared.abort(status.message(), certainty(&status));
             // An error means that the caller does not wait for this.
             let _ = refuse.send(status);
             return;
@@ -500,7 +500,7 @@ async fn read_outcomes<R: OutcomeReader>(
     let status = loop {
         match messages.message().await {
             Ok(Some(message)) => shared.deliver(reader.read(message, founding)),
-            Ok(None) => return shared.break_off("the node ended the stream", Certainty::Unknown),
+            Ok(None) => return shared.abort("the node ended the stream", Certainty::Unknown),
             Err(status) => break status,
         }
     };
@@ -510,7 +510,7 @@ async fn read_outcomes<R: OutcomeReader>(
         Some(stopping) => stopping.certainty(),
         None => Certainty::Unknown,
     };
-    shared.break_off(status.message(), sent);
+    shared.abort(status.message(), sent);
 }
 
 #[cfg(test)]
@@ -548,7 +548,7 @@ mod tests {
         assert!(is_woken().await.is_err());
         let _outcome = send(&shared, Instant::now());
         assert!(is_woken().await.is_ok());
-        shared.break_off("cut", Certainty::Unknown);
+        shared.abort("cut", Certainty::Unknown);
         assert!(is_woken().await.is_ok());
     }
 
@@ -559,7 +559,7 @@ mod tests {
         let mut taken = send(&shared, later);
         assert_eq!(take(&shared).await, Some(vec![0]));
         let mut queued = send(&shared, later);
-        shared.break_off("cut", Certainty::Unknown);
+        shared.abort("cut", Certainty::Unknown);
         assert!(matches!(now(&mut taken), Some(StreamOutcome::Lost(why)) if why == "cut"));
         assert!(matches!(now(&mut queued), Some(StreamOutcome::NotStarted(why)) if why == "cut"));
         let mut after = send(&shared, later);

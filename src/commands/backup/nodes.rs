@@ -14,8 +14,8 @@ use crate::grpc::certainty;
 use crate::grpc::services::backup::errors::Reason;
 use crate::proto::backup_client::BackupClient;
 use crate::proto::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
-    SnapshotMetadata, StateMetadata,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest, SnapshotMetadata,
+    StateMetadata,
 };
 use crate::server::failure::{Exit, Failure};
 

@@ -78,7 +78,7 @@ impl<T> Proposals<T> {
     /// Notes that an item was refused before it was proposed. No ordered command may overtake an ordered one.
     pub(crate) fn note_refusal(&self, unordered: bool) {
         if !unordered {
-            self.pipeline.break_off();
+            self.pipeline.abort();
         }
     }
 

@@ -150,7 +150,7 @@ impl DriverObserver {
         let leading = *driver.context.leading.borrow();
         let configured = core.is_blank() || heard.configured == core.configured_at();
         // A store reports an install once it has imported the snapshot.
-        let imports = driver.context.machine.on_disk && driver.snapshots.under_way() > 0;
+        let imports = driver.context.machine.on_disk && driver.snapshots.in_flight() > 0;
         let installed = imports || heard.installed == counters.installed;
 
         let kept = last.index <= core.log_start().index

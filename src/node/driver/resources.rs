@@ -50,7 +50,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("messages that wait for the disk", deferred.len()),
             ("appends that wait for room", kept_appends.len()),
             ("reads that wait for their index", reads.len()),
-            ("snapshots under way", snapshots.under_way()),
+            ("snapshots under way", snapshots.in_flight()),
             ("leadership transfers that are waited for", transfer.caller.iter().count()),
             ("leadership transfers under way", usize::from(transfer.begun)),
             ("changes that are waited for", usize::from(membership.is_changing())),

@@ -145,8 +145,8 @@ impl<S: StateMachine> Pipeline<S> {
 
     /// Refuses everything that is submitted from here on, except for unordered commands: for a caller that could not
     /// submit one of its commands.
-    pub fn break_off(&self) {
-        self.untyped.break_off();
+    pub fn abort(&self) {
+        self.untyped.abort();
     }
 }
 
@@ -230,9 +230,9 @@ impl UntypedPipeline {
         }
     }
 
-    /// As [`Pipeline::break_off`].
-    pub(crate) fn break_off(&self) {
-        self.stream.break_off();
+    /// As [`Pipeline::abort`].
+    pub(crate) fn abort(&self) {
+        self.stream.abort();
     }
 }
 

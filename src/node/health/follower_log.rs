@@ -1,6 +1,6 @@
 //! The lines about a follower that makes no progress, and makes progress again.
 
-use super::subject::{Look, Subject, log_record};
+use super::subject::{Observation, Subject, log_record};
 use crate::network::{LinkQualities, LinkQuality};
 use crate::types::{Micros, NodeId};
 
@@ -18,12 +18,12 @@ pub(super) struct FollowerLog {
 }
 
 impl FollowerLog {
-    pub(super) fn note_stall(&mut self, look: Look, text: String) {
+    pub(super) fn note_stall(&mut self, look: Observation, text: String) {
         let is_new = !std::mem::replace(&mut self.is_stalled, true);
         self.subject.fault(look, Line::Stalls(text), is_new);
     }
 
-    pub(super) fn note_progress(&mut self, look: Look) {
+    pub(super) fn note_progress(&mut self, look: Observation) {
         if std::mem::take(&mut self.is_stalled) {
             self.subject.change(look, Line::Advances);
         }

@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::follower_log::FollowerLog;
 use super::lag::Lag;
 use super::repeated_query::RepeatedQuery;
-use super::subject::Look;
+use super::subject::Observation;
 use crate::core::{Message, PeerProgress, RaftCore};
 use crate::network::{Forward, LinkQuality};
 use crate::node::facts::Facts;
@@ -107,7 +107,7 @@ impl Progress {
         now: Micros,
         elapsed: Micros,
     ) -> Vec<String> {
-        let look = Look::of(core, now);
+        let look = Observation::of(core, now);
         let last = core.last().index;
         let limit = MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit());
         let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;

@@ -3,7 +3,7 @@
 //! The leader only warns. A command in the log is applied even after its caller has left, so a late heartbeat still
 //! renews its lease. A refusal that rests on a forecast would lose such commands, and others that would be in time.
 
-use super::subject::{Look, Subject, log_record};
+use super::subject::{Observation, Subject, log_record};
 use crate::config::limits::MIN_UNCOMMITTED;
 use crate::core::RaftCore;
 use crate::types::Micros;
@@ -53,7 +53,7 @@ impl SlowCommits {
         if let Some(wait) = self.wait.take().or(is_idle.then_some(0)) {
             let elapsed = now - std::mem::replace(&mut self.sampled_at, now);
             let bytes_per_second = std::mem::take(&mut self.bytes) * 1_000_000 / elapsed.max(1);
-            self.judge(Look::of(core, now), wait, bytes_per_second);
+            self.judge(Observation::of(core, now), wait, bytes_per_second);
         }
 
         let Some(record) = self.subject.take_due(now) else {
@@ -77,7 +77,7 @@ impl SlowCommits {
         }
     }
 
-    fn judge(&mut self, look: Look, wait: Micros, bytes_per_second: u64) {
+    fn judge(&mut self, look: Observation, wait: Micros, bytes_per_second: u64) {
         let was_slow = self.slow_samples >= SAMPLES;
         let least = if was_slow { SLOW / 2 } else { SLOW };
         self.slow_samples = if wait >= least { self.slow_samples.saturating_add(1) } else { 0 };

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::subject::{Look, Subject, log_record};
+use super::subject::{Observation, Subject, log_record};
 use super::wakeups::Paused;
 use crate::core::RaftCore;
 use crate::types::Micros;
@@ -84,7 +84,7 @@ impl SlowSyncs {
         self.next_sample = now - now % SAMPLE_INTERVAL + SAMPLE_INTERVAL;
         let sample = std::mem::take(&mut self.current);
         if let Some(average) = sample.average() {
-            self.judge(Look::of(core, now), sample, average);
+            self.judge(Observation::of(core, now), sample, average);
         }
 
         let Some(record) = self.subject.take_due(now) else {
@@ -106,7 +106,7 @@ impl SlowSyncs {
         }
     }
 
-    fn judge(&mut self, look: Look, sample: Syncs, average: Micros) {
+    fn judge(&mut self, look: Observation, sample: Syncs, average: Micros) {
         let is_slow = average >= SLOW;
         if is_slow == self.is_slow {
             self.contrary_samples = 0;

@@ -10,9 +10,9 @@ const INTERVALS: Backoff = Backoff::new(10_000_000, 300_000_000);
 /// A subject that has not changed for this long does not flap.
 const CALM: Micros = 60_000_000;
 
-/// The circumstances of an observation.
+/// When a node was observed, and under which timeouts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
+pub(super) struct Observation {
     pub(super) now: Micros,
     pub(super) term: Term,
     /// The range of the election timeouts.
@@ -22,8 +22,8 @@ pub(super) struct Look {
     pub(super) is_excused: bool,
 }
 
-impl Look {
-    /// A look that no pause excuses.
+impl Observation {
+    /// An observation that no pause of the process preceded.
     pub(super) fn of(core: &RaftCore, now: Micros) -> Self {
         Self {
             now,
@@ -68,7 +68,7 @@ pub(super) use log_record;
 #[derive(Debug)]
 pub(super) struct Subject<L> {
     /// The line for that state, if it has one, with the time and term in which it was observed.
-    newest: Option<(Look, L)>,
+    newest: Option<(Observation, L)>,
     /// The state is a fault that was observed again since the last [`take_due`](Self::take_due).
     lasts: bool,
     /// The changes since the last line.
@@ -89,7 +89,7 @@ impl<L> Default for Subject<L> {
 
 impl<L: Clone> Subject<L> {
     /// Notes a new state, which may have no line.
-    pub(super) fn change(&mut self, look: Look, line: impl Into<Option<L>>) {
+    pub(super) fn change(&mut self, look: Observation, line: impl Into<Option<L>>) {
         self.forget_if_calm(look.now);
         self.newest = line.into().map(|line| (look, line));
         self.changes = self.changes.saturating_add(1);
@@ -97,7 +97,7 @@ impl<L: Clone> Subject<L> {
     }
 
     /// Notes a fault with its present numbers. Unless it `is_new`, its line is repeated at growing intervals.
-    pub(super) fn fault(&mut self, look: Look, line: L, is_new: bool) {
+    pub(super) fn fault(&mut self, look: Observation, line: L, is_new: bool) {
         if is_new {
             self.change(look, line);
         } else {
@@ -138,8 +138,8 @@ impl<L: Clone> Subject<L> {
 }
 
 #[cfg(test)]
-impl Look {
-    /// A look in term 1 with the default timeouts, at a time in milliseconds.
+impl Observation {
+    /// An observation in term 1 with the default timeouts, at a time in milliseconds.
     pub(super) fn at(ms: u64) -> Self {
         Self { now: ms * 1000, term: 1, shortest_timeout: 150_000, longest_timeout: 300_000, is_excused: false }
     }
@@ -158,10 +158,10 @@ mod tests {
 
     /// Calls `observe` once a second, and returns what is logged in which second. Each line is the second in which it
     /// was observed.
-    fn logged(seconds: u64, observe: impl Fn(&mut Subject<u64>, Look, u64)) -> Vec<(u64, Record<u64>)> {
+    fn logged(seconds: u64, observe: impl Fn(&mut Subject<u64>, Observation, u64)) -> Vec<(u64, Record<u64>)> {
         let mut subject = Subject::default();
         let records = (0..seconds).filter_map(|second| {
-            observe(&mut subject, Look::at(second * 1000), second);
+            observe(&mut subject, Observation::at(second * 1000), second);
             Some((second, subject.take_due(second * SECOND)?))
         });
         records.collect()

@@ -191,7 +191,7 @@ impl NodeMetrics {
             NodeEvent::HandOverFailed { .. } => self.leadership_transfers_failed.increment(1),
             NodeEvent::Configured { .. } => self.configurations.increment(1),
             NodeEvent::ChangeRefused { .. } => self.changes_refused.increment(1),
-            NodeEvent::AddedByItself { .. } => self.joins.increment(1),
+            NodeEvent::LearnerAutoAdded { .. } => self.joins.increment(1),
             NodeEvent::LeftOut { .. } => self.left_out.increment(1),
             NodeEvent::Truncated { .. } => self.truncations.increment(1),
             NodeEvent::SnapshotFailed { .. } => self.snapshots_failed.increment(1),

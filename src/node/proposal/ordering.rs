@@ -55,7 +55,7 @@ impl OrderedStream {
     }
 
     /// Nothing that joins the stream from here on enters the log.
-    pub(crate) fn break_off(&self) {
+    pub(crate) fn abort(&self) {
         self.break_at(self.next());
     }
 

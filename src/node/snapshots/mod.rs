@@ -168,7 +168,7 @@ impl Snapshots {
     }
 
     /// Snapshots that are being taken, sent, received or removed.
-    pub(super) fn under_way(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         let own = usize::from(self.is_taking()) + self.removing.len();
         let received = usize::from(self.receiving.whole.is_some()) + self.backing.installs();
         own + self.sending.len() + received

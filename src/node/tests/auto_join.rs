@@ -39,7 +39,10 @@ fn learns(drivers: &Drivers, at: NodeId, who: ReplicaId) -> bool {
 fn told(events: &mut NodeEvents) -> Vec<NodeEvent> {
     let mut told = drain(events);
     told.retain(|event| {
-        matches!(event, NodeEvent::AddedByItself { .. } | NodeEvent::LeftOut { .. } | NodeEvent::ChangeRefused { .. })
+        matches!(
+            event,
+            NodeEvent::LearnerAutoAdded { .. } | NodeEvent::LeftOut { .. } | NodeEvent::ChangeRefused { .. }
+        )
     });
     told
 }
@@ -62,7 +65,7 @@ fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
 
     let added = |who| {
         let address = format!("node-{who}:1");
-        NodeEvent::AddedByItself { who: me(&drivers, who), address }
+        NodeEvent::LearnerAutoAdded { who: me(&drivers, who), address }
     };
     assert_eq!(told(&mut events), new.map(added));
 

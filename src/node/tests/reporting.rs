@@ -73,7 +73,7 @@ fn each_event_and_transfer_has_its_own_counter() {
         (Of::HandOverFailed { why: refused }, "hand_overs_failed"),
         (configured, "configurations"),
         (Of::ChangeRefused { why: busy }, "changes_refused"),
-        (Of::AddedByItself { who, address }, "joins"),
+        (Of::LearnerAutoAdded { who, address }, "joins"),
         (Of::LeftOut { who, why }, "joins_left_out"),
         (Of::Truncated { from: 1 }, "truncations"),
         (Of::SnapshotFailed { why: why.into() }, "snapshots_failed"),

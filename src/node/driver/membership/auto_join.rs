@@ -99,7 +99,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let change = Input::Change { expected: Some(before), changes: vec![Change::AddLearner(new)] };
         self.step(now, change, Cause::Other);
         if self.core.configured_at() > before {
-            self.context.emit(NodeEvent::AddedByItself { who, address });
+            self.context.emit(NodeEvent::LearnerAutoAdded { who, address });
         } else {
             // An event has the reason.
             self.membership.auto_join.next_look = now.mono + AFTER_REFUSAL;

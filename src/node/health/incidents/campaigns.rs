@@ -2,7 +2,7 @@
 
 use super::line::{Answers, Line};
 use crate::core::VoteReason;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::NodeId;
 
 /// Campaigns that may fail without a line, since votes also split on a healthy network.
@@ -40,7 +40,7 @@ impl Campaigns {
         }
     }
 
-    pub(super) fn observe(&mut self, look: Look, has_leader: bool) {
+    pub(super) fn observe(&mut self, look: Observation, has_leader: bool) {
         if has_leader {
             self.answers.clear();
             self.failures = 0;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     /// Asks nodes 2 and 3, of which the first refuses and the second answers a round too late.
-    fn campaign(campaigns: &mut Campaigns, look: Look, is_pre_vote: bool) -> Option<Line> {
+    fn campaign(campaigns: &mut Campaigns, look: Observation, is_pre_vote: bool) -> Option<Line> {
         let round = campaigns.round + 1;
         campaigns.note_request(2, round, is_pre_vote);
         campaigns.note_request(3, round, is_pre_vote);
@@ -78,19 +78,19 @@ mod tests {
     fn the_third_failure_is_logged_and_a_vote_belongs_to_its_pre_vote() {
         let mut campaigns = Campaigns::default();
         for is_pre_vote in [true, false, true, false, true] {
-            assert_eq!(campaign(&mut campaigns, Look::at(0), is_pre_vote), None);
+            assert_eq!(campaign(&mut campaigns, Observation::at(0), is_pre_vote), None);
         }
         let answers = Answers::from([(2, Some(VoteReason::LogBehind)), (3, None)]);
         let fails = Line::Fails { campaigns: 3, answers };
-        assert_eq!(campaign(&mut campaigns, Look::at(0), true), Some(fails));
+        assert_eq!(campaign(&mut campaigns, Observation::at(0), true), Some(fails));
     }
 
     #[test]
     fn campaigns_just_after_a_pause_do_not_count() {
         let mut campaigns = Campaigns::default();
         for _ in 0..10 {
-            assert_eq!(campaign(&mut campaigns, Look::excused_at(0), true), None);
+            assert_eq!(campaign(&mut campaigns, Observation::excused_at(0), true), None);
         }
-        assert_eq!(campaign(&mut campaigns, Look::at(0), true), None);
+        assert_eq!(campaign(&mut campaigns, Observation::at(0), true), None);
     }
 }

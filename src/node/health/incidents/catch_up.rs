@@ -1,7 +1,7 @@
 //! A follower that needs a snapshot, until it has caught up.
 
 use super::line::Line;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::{LogIndex, Micros, NodeId};
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl CatchUp {
 
     pub(super) fn observe(
         &mut self,
-        look: Look,
+        look: Observation,
         peer: NodeId,
         needs_snapshot: bool,
         match_index: LogIndex,
@@ -53,7 +53,7 @@ mod tests {
     fn a_follower_has_caught_up_once_it_holds_what_was_committed_during_its_snapshot() {
         let mut catch_up = CatchUp::default();
         let mut observe = |ms, needs_snapshot, match_index, commit| {
-            catch_up.observe(Look::at(ms), 2, needs_snapshot, match_index, commit);
+            catch_up.observe(Observation::at(ms), 2, needs_snapshot, match_index, commit);
             Some(catch_up.subject.take_due(ms * 1000)?.line)
         };
         assert_eq!(observe(0, true, 0, 100), Some(Line::NeedsSnapshot { peer: 2 }));

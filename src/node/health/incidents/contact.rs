@@ -1,7 +1,7 @@
 //! Whether a leader hears one of its peers.
 
 use super::line::Line;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::{Micros, NodeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,13 @@ impl Contact {
     }
 
     /// Observes a peer whose round trip needs `allowance` beyond the timeout. Returns whether it answers.
-    pub(super) fn observe(&mut self, look: Look, peer: NodeId, answered_at: Option<Micros>, allowance: Micros) -> bool {
+    pub(super) fn observe(
+        &mut self,
+        look: Observation,
+        peer: NodeId,
+        answered_at: Option<Micros>,
+        allowance: Micros,
+    ) -> bool {
         let limit = look.longest_timeout + allowance;
         let before = *self.heard_at.get_or_insert(look.now);
         let heard_at = before.max(answered_at.unwrap_or(0));
@@ -81,7 +87,7 @@ mod tests {
     const PEER: NodeId = 2;
 
     /// Returns the line that is due after an observation.
-    fn observe(contact: &mut Contact, look: Look, answered_ms: Option<u64>) -> Option<Line> {
+    fn observe(contact: &mut Contact, look: Observation, answered_ms: Option<u64>) -> Option<Line> {
         contact.observe(look, PEER, answered_ms.map(|ms| ms * 1000), 0);
         contact.subject.take_due(look.now).map(|record| record.line)
     }
@@ -92,10 +98,10 @@ mod tests {
 
     fn silent_since_the_start() -> Contact {
         let mut contact = Contact::default();
-        assert_eq!(observe(&mut contact, Look::at(0), None), None);
-        assert_eq!(observe(&mut contact, Look::at(300), None), None);
-        assert_eq!(observe(&mut contact, Look::excused_at(350), None), None);
-        assert_eq!(observe(&mut contact, Look::at(400), None), silent_for(400));
+        assert_eq!(observe(&mut contact, Observation::at(0), None), None);
+        assert_eq!(observe(&mut contact, Observation::at(300), None), None);
+        assert_eq!(observe(&mut contact, Observation::excused_at(350), None), None);
+        assert_eq!(observe(&mut contact, Observation::at(400), None), silent_for(400));
         contact
     }
 
@@ -107,9 +113,9 @@ mod tests {
                 contact.note_other_leader();
             }
             contact.begin_term(5_000_000);
-            assert_eq!(observe(&mut contact, Look::at(5000), None), None);
+            assert_eq!(observe(&mut contact, Observation::at(5000), None), None);
             let heard = Line::Heard { peer: PEER, silent: (!other_has_led).then_some(5_010_000) };
-            assert_eq!(observe(&mut contact, Look::at(5100), Some(5010)), Some(heard));
+            assert_eq!(observe(&mut contact, Observation::at(5100), Some(5010)), Some(heard));
         }
     }
 
@@ -118,18 +124,18 @@ mod tests {
         let mut contact = silent_since_the_start();
         contact.note_campaign(500_000);
         contact.note_campaign(500_100);
-        assert_eq!(observe(&mut contact, Look::at(850), None), None);
+        assert_eq!(observe(&mut contact, Observation::at(850), None), None);
         contact.note_campaign(900_000);
         let one_way = Line::OneWay { peer: PEER, silent: 900_000 };
-        assert_eq!(observe(&mut contact, Look::at(900), None), Some(one_way));
-        assert_eq!(observe(&mut contact, Look::at(1600), None), silent_for(1600));
+        assert_eq!(observe(&mut contact, Observation::at(900), None), Some(one_way));
+        assert_eq!(observe(&mut contact, Observation::at(1600), None), silent_for(1600));
     }
 
     #[test]
     fn a_long_round_trip_is_no_silence() {
         let mut contact = Contact::default();
-        contact.observe(Look::at(0), PEER, None, 800_000);
-        contact.observe(Look::at(1000), PEER, None, 800_000);
+        contact.observe(Observation::at(0), PEER, None, 800_000);
+        contact.observe(Observation::at(1000), PEER, None, 800_000);
         assert!(contact.subject.take_due(1_000_000).is_none());
     }
 }

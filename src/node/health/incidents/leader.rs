@@ -1,7 +1,7 @@
 //! Which leader this node has: it follows one, has lost it, or has won an election itself.
 
 use super::line::Line;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::{Micros, NodeId, Term};
 
 #[derive(Debug, Default)]
@@ -14,14 +14,14 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn note_win(&mut self, look: Look, votes: Vec<NodeId>) {
+    pub(super) fn note_win(&mut self, look: Observation, votes: Vec<NodeId>) {
         self.followed = None;
         let leaderless = self.end_loss(look.now);
         self.subject.change(look, Line::Won { votes, leaderless });
     }
 
     /// Observes a node that does not lead, and last heard a leader at `heard_at`. Returns whether it follows one.
-    pub(super) fn observe(&mut self, look: Look, leader: Option<NodeId>, heard_at: Micros) -> bool {
+    pub(super) fn observe(&mut self, look: Observation, leader: Option<NodeId>, heard_at: Micros) -> bool {
         let silent = look.now.saturating_sub(heard_at);
         // A node that cannot campaign, such as a learner, keeps a leader that it no longer hears.
         if let Some(leader) = leader.filter(|_| silent <= look.longest_timeout) {
@@ -40,7 +40,7 @@ impl Leader {
         {
             let is_new = self.lost_since.replace(heard_at).is_none();
             let line = Line::Lost { leader, silent };
-            self.subject.fault(Look { term, ..look }, line, is_new);
+            self.subject.fault(Observation { term, ..look }, line, is_new);
         }
         false
     }
@@ -55,14 +55,14 @@ mod tests {
     use super::*;
 
     /// Returns the line that is due after an observation.
-    fn observe(state: &mut Leader, look: Look, leader: Option<NodeId>, heard_ms: u64) -> Option<Line> {
+    fn observe(state: &mut Leader, look: Observation, leader: Option<NodeId>, heard_ms: u64) -> Option<Line> {
         state.observe(look, leader, heard_ms * 1000);
         state.subject.take_due(look.now).map(|record| record.line)
     }
 
     fn following_node_1() -> Leader {
         let mut state = Leader::default();
-        assert_eq!(observe(&mut state, Look::at(0), Some(1), 0), follows(1, None));
+        assert_eq!(observe(&mut state, Observation::at(0), Some(1), 0), follows(1, None));
         state
     }
 
@@ -73,25 +73,25 @@ mod tests {
     #[test]
     fn a_leader_that_hands_over_is_not_lost() {
         let mut state = following_node_1();
-        assert_eq!(observe(&mut state, Look::at(100), None, 60), None);
-        assert_eq!(observe(&mut state, Look::at(110), Some(2), 110), follows(2, None));
+        assert_eq!(observe(&mut state, Observation::at(100), None, 60), None);
+        assert_eq!(observe(&mut state, Observation::at(110), Some(2), 110), follows(2, None));
     }
 
     #[test]
     fn a_node_that_cannot_campaign_loses_its_leader_too() {
         let mut state = following_node_1();
-        assert_eq!(observe(&mut state, Look::at(300), Some(1), 0), None);
+        assert_eq!(observe(&mut state, Observation::at(300), Some(1), 0), None);
         let lost = Line::Lost { leader: 1, silent: 400_000 };
-        assert_eq!(observe(&mut state, Look::at(400), Some(1), 0), Some(lost));
-        assert_eq!(observe(&mut state, Look::at(500), Some(1), 0), None);
-        assert_eq!(observe(&mut state, Look::at(600), Some(1), 590), follows(1, Some(600_000)));
+        assert_eq!(observe(&mut state, Observation::at(400), Some(1), 0), Some(lost));
+        assert_eq!(observe(&mut state, Observation::at(500), Some(1), 0), None);
+        assert_eq!(observe(&mut state, Observation::at(600), Some(1), 590), follows(1, Some(600_000)));
     }
 
     #[test]
     fn a_pause_only_delays_the_line_about_a_leader_that_is_really_lost() {
         let mut state = following_node_1();
-        assert_eq!(observe(&mut state, Look::excused_at(1000), None, 0), None);
+        assert_eq!(observe(&mut state, Observation::excused_at(1000), None, 0), None);
         let lost = Line::Lost { leader: 1, silent: 3_000_000 };
-        assert_eq!(observe(&mut state, Look::at(3000), None, 0), Some(lost));
+        assert_eq!(observe(&mut state, Observation::at(3000), None, 0), Some(lost));
     }
 }

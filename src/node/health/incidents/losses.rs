@@ -3,7 +3,7 @@
 use super::line::Line;
 use super::own_network::LOST_PERCENT;
 use crate::network::LinkQuality;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::NodeId;
 
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub(super) fn observe(&mut self, look: Look, peer: NodeId, link: LinkQuality) {
+    pub(super) fn observe(&mut self, look: Observation, peer: NodeId, link: LinkQuality) {
         // An outage or a restart of the peer is one burst of losses, and has its own lines.
         if link.loses_each_second && link.lost_percent >= LOST_PERCENT {
             let is_new = !std::mem::replace(&mut self.is_lossy, true);

@@ -17,7 +17,7 @@ mod wall_clock;
 use std::collections::BTreeMap;
 
 use super::progress::{Progress, longest_election};
-use super::subject::{Look, Subject};
+use super::subject::{Observation, Subject};
 use super::wakeups::Paused;
 use crate::core::{Message, RaftCore, RaftRole, Sending};
 use crate::network::LinkQualities;
@@ -152,7 +152,7 @@ impl Incidents {
             if has_led {
                 // A leader without a quorum steps down as soon as its peers count as silent.
                 let term = seen_term;
-                self.observe_followers(core, Look { term, ..look });
+                self.observe_followers(core, Observation { term, ..look });
             }
             let follows = self.leader.observe(look, core.leader(), heard_at);
             self.campaigns.observe(look, follows);
@@ -166,8 +166,8 @@ impl Incidents {
         self.log_due(node, now);
     }
 
-    fn look_at(&self, core: &RaftCore, now: Micros) -> Look {
-        Look { is_excused: now < self.excused_until, ..Look::of(core, now) }
+    fn look_at(&self, core: &RaftCore, now: Micros) -> Observation {
+        Observation { is_excused: now < self.excused_until, ..Observation::of(core, now) }
     }
 
     fn begin_term(&mut self, core: &RaftCore, now: Micros) {
@@ -178,7 +178,7 @@ impl Incidents {
         }
     }
 
-    fn observe_followers(&mut self, core: &RaftCore, look: Look) {
+    fn observe_followers(&mut self, core: &RaftCore, look: Observation) {
         for peer in core.tracked() {
             let follower = self.followers.entry(peer.node).or_default();
             let answers = follower.contact.observe(look, peer.node, peer.answered_at, peer.allowance);
@@ -190,7 +190,7 @@ impl Incidents {
         }
     }
 
-    fn observe_links(&mut self, core: &RaftCore, look: Look) {
+    fn observe_links(&mut self, core: &RaftCore, look: Observation) {
         let peers = core.tracked().map(|peer| {
             let limit = look.longest_timeout + peer.allowance + ANSWER_GRACE;
             let answers = peer.answered_at.is_some_and(|at| look.now <= at + limit);

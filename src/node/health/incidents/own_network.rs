@@ -4,7 +4,7 @@
 
 use super::line::Line;
 use crate::network::LinkQuality;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::{Micros, NodeId};
 
 /// The share of lost packets from which on a link is bad. Congestion control alone causes less.
@@ -42,7 +42,7 @@ impl OwnNetwork {
     }
 
     /// Observes all peers of a leader, each with its link if it still answers.
-    pub(super) fn observe(&mut self, look: Look, peers: &[(NodeId, Option<LinkQuality>)]) {
+    pub(super) fn observe(&mut self, look: Observation, peers: &[(NodeId, Option<LinkQuality>)]) {
         let pause = self.recent_pause(look.now);
         // Acknowledgements that have waited for this process say nothing about the network.
         let is_bad = |link: LinkQuality| loses(link) || is_late(link) && link.round_trip > 4 * pause;

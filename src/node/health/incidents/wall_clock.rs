@@ -1,7 +1,7 @@
 //! A step of the wall clock, which shifts the times in the log and may put certificates out of date.
 
 use super::line::Line;
-use crate::node::health::subject::{Look, Subject};
+use crate::node::health::subject::{Observation, Subject};
 use crate::types::Micros;
 
 /// Steps up to this size are not logged.
@@ -15,7 +15,7 @@ pub(super) struct WallClock {
 }
 
 impl WallClock {
-    pub(super) fn observe(&mut self, look: Look, wall: Micros) {
+    pub(super) fn observe(&mut self, look: Observation, wall: Micros) {
         let offset = wall.wrapping_sub(look.now).cast_signed();
         let step = offset.wrapping_sub(self.offset.replace(offset).unwrap_or(offset));
         if step.unsigned_abs() > SMALL_STEP {
