@@ -91,7 +91,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             format!(
                 "this node advertises {advertised}, but the cluster's configuration has {configured}: another leader \
                  that reaches it only at the new address updates that; otherwise correct `advertise` or run \
-                 `conveyor-raft members update {node} --address {advertised}`"
+                 `members update {node} --address {advertised}`"
             )
         });
         self.context.advise(AdviceKind::OwnAddress, advice);
