@@ -412,6 +412,8 @@ impl MachineWatcher {
         self.errors.insert(self.endpoint.clone(), why);
 
         if let Some(Compacted { oldest, .. }) = compacted(status) {
+            // This node serves the watch, even if the others are too old for it.
+            self.unsupported = 0;
             let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
             let count = count + 1;
             let lowest = lowest.min(oldest);

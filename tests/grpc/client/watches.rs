@@ -6,8 +6,8 @@ use conveyor_raft::client::{Client, MachineNews, WatchFailure, WatchNews, Watche
 use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
-    Compacted, WatchChanges, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset, WatchResponse,
-    WatchState, WatchedEntry,
+    Compacted, WatchAfterKeyRequest, WatchChanges, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset,
+    WatchResponse, WatchState, WatchedEntry,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -303,6 +303,30 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
         nodes.call("Watch").await.fail(unsupported());
     });
     assert!(matches!(failed, Err(WatchFailure::Refused(_))), "{failed:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_behind_a_key_is_reset_at_the_only_node_that_can_serve_it() {
+    let mut nodes = Scripted::start(2);
+    let options = WatchOptions { prefixes: vec!["/a/".into()], after_key: Some("/a/1".into()), ..Default::default() };
+    let mut watcher = nodes.client().watch_machine(options);
+    let events = async {
+        in_time("the state", watcher.next()).await.expect("it begins");
+        in_time("a reset", watcher.next()).await
+    };
+    let (event, _call) = tokio::join!(events, async {
+        tell(&mut nodes.call("WatchAfterKey").await, state(5, true));
+        for _ in 0..2 {
+            nodes.call("WatchAfterKey").await.fail(Status::unimplemented("an older release"));
+            nodes.call("WatchAfterKey").await.fail(compacted(7));
+        }
+        let mut again = nodes.call("WatchAfterKey").await;
+        let request = again.read::<WatchAfterKeyRequest>().await;
+        assert_eq!((request.watch.expect("its options").from, &*request.after_key), (None, "/a/1"));
+        tell(&mut again, state(8, true));
+        again
+    });
+    assert!(matches!(event, Ok(MachineNews::Reset { .. })), "{event:?}");
 }
 
 #[tokio::test(start_paused = true)]
