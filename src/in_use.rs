@@ -49,8 +49,13 @@ impl InUse {
         let owner: Weak<T> = Arc::downgrade(owner);
         let budget = DeclaredBudget { what, owner, used: Box::new(move |owner| owner.downcast_ref().map_or(0, &used)) };
         let mut budgets = self.budgets();
-        // Budgets of connections come and go.
-        budgets.retain(|budget| budget.owner.strong_count() > 0);
+        // Budgets of connections and sessions come and go. Room for as many again makes the sweep's cost constant.
+        if budgets.len() == budgets.capacity() {
+            budgets.retain(|budget| budget.owner.strong_count() > 0);
+            let kept = budgets.len();
+            budgets.shrink_to(2 * kept);
+            budgets.reserve_exact(kept);
+        }
         budgets.push(budget);
     }
 
@@ -124,10 +129,22 @@ mod tests {
         drop(held);
         permits.add_permits(1);
         assert_eq!(in_use.all()[0], ("permits", 1), "one too many was given back");
+    }
 
-        drop(one);
-        in_use.declare_budget("places", &permits, |_| 0);
-        assert_eq!(in_use.budgets().len(), 2, "what is gone is forgotten");
+    #[test]
+    fn budgets_that_are_gone_are_forgotten_in_rare_sweeps() {
+        let in_use = InUse::default();
+        let _kept: Vec<_> = (0..1023).map(|_| in_use.semaphore("kept", 1)).collect();
+
+        let mut sweeps = 0;
+        for _ in 0..10_000 {
+            let before = in_use.budgets().len();
+            in_use.semaphore("gone", 1);
+            sweeps += usize::from(in_use.budgets().len() <= before);
+        }
+
+        assert!((4..=11).contains(&sweeps), "{sweeps}");
+        assert_eq!(in_use.all(), [("kept", 0)]);
     }
 
     #[test]
