@@ -10,10 +10,10 @@ use super::calls::{OnOverload, call_either_service};
 use super::position::{Command, Position};
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
-use crate::client::retry::pause;
+use crate::client::retry::{pause, time_left};
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
-use crate::node::handle::session_pool::PooledSession;
+use crate::node::handle::session_pool::{PooledSession, Turn};
 use crate::proto::{Certainty, CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse};
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
@@ -49,12 +49,7 @@ impl Client {
     async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {
         let until = self.until();
         loop {
-            let session = match self.inner.sessions.try_take() {
-                Some(idle) => idle,
-                // Only a call that has to wait needs a timer.
-                None => Box::pin(self.pooled_session(until)).await?,
-            };
-
+            let session = self.pooled_session(until).await?;
             let position = Position { session: session.id(), seq: session.at().seq, numbers: None };
             let result = command.replicate(self, Some(&position), until, &mut None).await;
             match &result {
@@ -72,7 +67,16 @@ impl Client {
         }
     }
 
-    async fn pooled_session(&self, until: Instant) -> Result<PooledSession, ClientError> {
+    pub(super) async fn pooled_session(&self, until: Instant) -> Result<PooledSession, ClientError> {
+        let turn = self.inner.sessions.turn(|| time_left(until)).await;
+        match turn.ok_or_else(|| self.inner.leader.deadline_error())?.try_take() {
+            Ok(idle) => Ok(idle),
+            // Boxed, since the rare way would make the future of every call large.
+            Err(turn) => Box::pin(self.open_pooled_session(turn, until)).await,
+        }
+    }
+
+    async fn open_pooled_session(&self, turn: Turn, until: Instant) -> Result<PooledSession, ClientError> {
         let open = || {
             let client = self.clone();
             async move { client.open_session_id(until, OnOverload::Fail).await }
@@ -87,7 +91,7 @@ impl Client {
             Some(Duration::from_millis(overloaded.retry_after_ms))
         };
 
-        let taken = timeout_at(until, self.inner.sessions.take(open, pause_after)).await;
+        let taken = timeout_at(until, turn.open(open, pause_after)).await;
         match (taken, overload) {
             (Err(_) | Ok(Err(ClientError::Deadline { .. })), Some(why)) => Err(ClientError::Deadline { why }),
             (Err(_), None) => Err(self.inner.leader.deadline_error()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::session::Attempts;
-use super::session_pool::PooledSession;
+use super::session_pool::{PooledSession, Turn};
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::error::{Certainty, ProposeError, SessionRefusal, WaitError};
 use crate::node::proposal::envelope::reseal;
@@ -57,11 +57,7 @@ impl<S: StateMachine> RaftNode<S> {
         deadline: Duration,
     ) -> Result<S::Response, ProposeError> {
         let mut attempts = Attempts::new(deadline, true);
-        let mut session = match self.inner.sessions.try_take() {
-            Some(session) if session.at().session <= self.applied_index() => session,
-            // Boxed, since the rare way would make the future of every call large.
-            idle => Box::pin(self.pooled_session(idle, &attempts)).await?,
-        };
+        let mut session = self.pooled_session(&attempts).await?;
 
         let kind = S::command_kind(&command);
         let mut payload = self.encode(Some(session.at()), &command)?;
@@ -80,7 +76,7 @@ impl<S: StateMachine> RaftNode<S> {
             if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) = error {
                 session.discard();
                 if attempts.unknown.is_none() {
-                    session = Box::pin(self.pooled_session(None, &attempts)).await?;
+                    session = Box::pin(self.pooled_session(&attempts)).await?;
                     payload = reseal(session.at(), &payload)?;
                     continue;
                 }
@@ -92,12 +88,27 @@ impl<S: StateMachine> RaftNode<S> {
         }
     }
 
-    /// Takes a session unless there is an `idle` one, and waits until this node has applied its opening.
-    async fn pooled_session(
-        &self,
-        idle: Option<PooledSession>,
-        attempts: &Attempts,
-    ) -> Result<PooledSession, ProposeError> {
+    /// Takes a session, and waits until this node has applied its opening. The rare steps are boxed, since they would
+    /// make the future of every call large.
+    pub(super) async fn pooled_session(&self, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
+        let turn = self.inner.sessions.turn(|| attempts.left()).await.ok_or(ProposeError::Deadline)?;
+        let session = match turn.try_take() {
+            Ok(idle) => idle,
+            Err(turn) => Box::pin(self.open_pooled_session(turn, attempts)).await?,
+        };
+
+        // A follower that has just started may not know yet which commands the cluster's version allows.
+        let opened_at = session.at().session;
+        if self.applied_index() < opened_at {
+            Box::pin(self.wait_applied(opened_at, attempts.left())).await.map_err(|error| match error {
+                WaitError::Deadline { .. } => ProposeError::Deadline,
+                WaitError::Stopped => ProposeError::ShuttingDown,
+            })?;
+        }
+        Ok(session)
+    }
+
+    async fn open_pooled_session(&self, turn: Turn, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
         // The command has not been sent, whatever became of an entry that opens a session.
         let mut refusal = ProposeError::Deadline;
         let open = || {
@@ -112,22 +123,7 @@ impl<S: StateMachine> RaftNode<S> {
             self.pause_after(error, true)
         };
 
-        let session = match idle {
-            Some(session) => session,
-            None => {
-                let taking = self.inner.sessions.take(open, pause_after);
-                tokio::time::timeout(attempts.left(), taking).await.unwrap_or(Err(refusal))?
-            }
-        };
-
-        // A follower that has just started may not know yet which commands the cluster's version allows.
-        let opened_at = session.at().session;
-        if self.applied_index() < opened_at {
-            self.wait_applied(opened_at, attempts.left()).await.map_err(|error| match error {
-                WaitError::Deadline { .. } => ProposeError::Deadline,
-                WaitError::Stopped => ProposeError::ShuttingDown,
-            })?;
-        }
-        Ok(session)
+        let opening = turn.open(open, pause_after);
+        tokio::time::timeout(attempts.left(), opening).await.unwrap_or(Err(refusal))
     }
 }

@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
@@ -45,8 +45,8 @@ pub(crate) struct SessionPool {
     idle: Mutex<Vec<OpenSession>>,
     /// A permit for each idle session, which makes callers wait in turn.
     idle_permits: Semaphore,
-    /// A permit for each session that may still be opened.
-    room: Arc<Semaphore>,
+    /// A permit for each [`Turn`]. A call opens a session only if none is idle, so this limits the sessions too.
+    turns: Semaphore,
     /// The secret key of the steps.
     steps: RandomState,
 }
@@ -58,13 +58,19 @@ struct OpenSession {
     seq: u64,
     /// The cluster has seen the session at this time or later.
     renewed: Instant,
-    _room: OwnedSemaphorePermit,
+}
+
+/// The right to hold or to open one session of a pool.
+#[derive(Debug)]
+pub(crate) struct Turn {
+    pool: Arc<SessionPool>,
 }
 
 /// A session that is lent for one command. It returns to its pool when it is dropped.
 #[derive(Debug)]
 pub(crate) struct PooledSession {
-    pool: Arc<SessionPool>,
+    /// It ends after the session has returned, so that the next call finds that.
+    turn: Turn,
     /// `None` once it is discarded.
     session: Option<OpenSession>,
     at: InSession,
@@ -76,17 +82,48 @@ impl Default for SessionPool {
         Self {
             idle: Mutex::default(),
             idle_permits: Semaphore::new(0),
-            room: Arc::new(Semaphore::new(MAX_SESSIONS)),
+            turns: Semaphore::new(MAX_SESSIONS),
             steps: RandomState::new(),
         }
     }
 }
 
 impl SessionPool {
-    /// Lends an idle session, or one that `open` opens. If that fails, `pause_after` says when to try again, and a
-    /// session that becomes idle meanwhile is taken instead. The caller limits the time.
-    pub(crate) async fn take<I, E, F>(
-        self: &Arc<Self>,
+    /// Waits until fewer than [`MAX_SESSIONS`] calls have a turn, for the time that is `left`. Thousands of calls may
+    /// wait here, so each is in one queue only and allocates nothing.
+    pub(crate) async fn turn(self: &Arc<Self>, left: impl FnOnce() -> Duration) -> Option<Turn> {
+        if self.turns.try_acquire().map(SemaphorePermit::forget).is_err() {
+            let permit = tokio::time::timeout(left(), self.turns.acquire()).await.ok()?;
+            permit.expect("it is never closed").forget();
+        }
+        Some(Turn { pool: Arc::clone(self) })
+    }
+
+    /// Takes the session that `permit` stands for, and drops it if it is too old or its numbers are used up.
+    fn pop_idle(&self, permit: SemaphorePermit<'_>, now: Instant) -> Option<OpenSession> {
+        permit.forget();
+        let session = lock(&self.idle).pop()?;
+        (now - session.renewed < MAX_IDLE && session.seq < u64::MAX / 2).then_some(session)
+    }
+}
+
+impl Turn {
+    /// Lends an idle session if that needs no wait.
+    pub(crate) fn try_take(self) -> Result<PooledSession, Self> {
+        let now = Instant::now();
+        let pool = &self.pool;
+        let idle =
+            std::iter::from_fn(|| pool.idle_permits.try_acquire().ok()).find_map(|idle| pool.pop_idle(idle, now));
+        match idle {
+            Some(session) => Ok(self.lend(session, now)),
+            None => Err(self),
+        }
+    }
+
+    /// Lends a session that `open` opens. If that fails, `pause_after` says when to try again, and a session that
+    /// becomes idle meanwhile is taken instead. The caller limits the time.
+    pub(crate) async fn open<I, E, F>(
+        self,
         open: impl Fn() -> F,
         mut pause_after: impl FnMut(&E) -> Option<Duration>,
     ) -> Result<PooledSession, E>
@@ -95,61 +132,39 @@ impl SessionPool {
         I: Into<SessionId>,
         F: Future<Output = Result<I, E>> + Send + 'static,
     {
+        let mut turn = self;
         loop {
-            let room = tokio::select! {
-                biased;
-                session = self.next_idle() => return Ok(session),
-                Ok(room) = Arc::clone(&self.room).acquire_owned() => room,
-            };
-
-            let pool = Arc::clone(self);
             let opening = open();
             let begun = Instant::now();
             // In a task, so that the session reaches the pool even if this call is cancelled.
             let opened = tokio::spawn(async move {
-                opening.await.map(|id| pool.lend(OpenSession::new(id.into(), begun, room), begun))
+                match opening.await {
+                    Ok(id) => Ok(turn.lend(OpenSession::new(id.into(), begun), begun)),
+                    Err(error) => Err((turn, error)),
+                }
             });
-            let error = match opened.await {
+            let (unused, error) = match opened.await {
                 Ok(Ok(session)) => return Ok(session),
-                Ok(Err(error)) => error,
+                Ok(Err(failed)) => failed,
                 // The runtime is shutting down.
                 Err(_) => std::future::pending().await,
             };
+            turn = unused;
 
             let pause = pause_after(&error).ok_or(error)?;
-            if let Ok(session) = tokio::time::timeout(pause, self.next_idle()).await {
-                return Ok(session);
+            let idle = tokio::time::timeout(pause, turn.pool.idle_permits.acquire()).await;
+            let now = Instant::now();
+            let idle = idle.ok().and_then(|idle| turn.pool.pop_idle(idle.expect("it is never closed"), now));
+            if let Some(session) = idle {
+                return Ok(turn.lend(session, now));
             }
         }
     }
 
-    /// Lends an idle session if that needs no wait.
-    pub(crate) fn try_take(self: &Arc<Self>) -> Option<PooledSession> {
-        self.lend_idle(self.idle_permits.try_acquire().ok()?)
-    }
-
-    async fn next_idle(self: &Arc<Self>) -> PooledSession {
-        loop {
-            let permit = self.idle_permits.acquire().await;
-            if let Some(session) = self.lend_idle(permit.expect("it is never closed")) {
-                return session;
-            }
-        }
-    }
-
-    /// Takes the session that `permit` stands for, and drops it if it is too old or its numbers are used up.
-    fn lend_idle(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Option<PooledSession> {
-        permit.forget();
-        let session = lock(&self.idle).pop()?;
-        let now = Instant::now();
-        let is_usable = now - session.renewed < MAX_IDLE && session.seq < u64::MAX / 2;
-        is_usable.then(|| self.lend(session, now))
-    }
-
-    fn lend(self: &Arc<Self>, mut session: OpenSession, lent: Instant) -> PooledSession {
-        session.seq += 1 + self.steps.hash_one(session.seq) % MAX_STEP;
+    fn lend(self, mut session: OpenSession, lent: Instant) -> PooledSession {
+        session.seq += 1 + self.pool.steps.hash_one(session.seq) % MAX_STEP;
         PooledSession {
-            pool: Arc::clone(self),
+            turn: self,
             at: InSession { session: session.id.index, seq: session.seq, floor: session.seq },
             session: Some(session),
             lent,
@@ -157,15 +172,20 @@ impl SessionPool {
     }
 }
 
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.pool.turns.add_permits(1);
+    }
+}
+
 impl OpenSession {
-    fn new(id: SessionId, renewed: Instant, room: OwnedSemaphorePermit) -> Self {
+    fn new(id: SessionId, renewed: Instant) -> Self {
         Self {
             id,
             // A cluster that was restored or founded anew may give the same ID to another client. With a random start,
             // one of the two is refused, and neither takes the other's response for its own.
             seq: RandomState::new().hash_one(id) >> 32,
             renewed,
-            _room: room,
         }
     }
 }
@@ -186,9 +206,10 @@ impl PooledSession {
     /// Forgets a session that the cluster refuses. The idle ones are most likely gone too.
     pub(crate) fn discard(mut self) {
         self.session = None;
-        while let Ok(permit) = self.pool.idle_permits.try_acquire() {
+        let pool = &self.turn.pool;
+        while let Ok(permit) = pool.idle_permits.try_acquire() {
             permit.forget();
-            lock(&self.pool.idle).pop();
+            lock(&pool.idle).pop();
         }
     }
 }
@@ -212,8 +233,56 @@ impl PooledSession {
 impl Drop for PooledSession {
     fn drop(&mut self) {
         if let Some(session) = self.session.take() {
-            lock(&self.pool.idle).push(session);
-            self.pool.idle_permits.add_permits(1);
+            lock(&self.turn.pool.idle).push(session);
+            self.turn.pool.idle_permits.add_permits(1);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    async fn take(pool: &Arc<SessionPool>, opened: Result<LogIndex, ()>) -> Option<PooledSession> {
+        match pool.turn(|| SECOND).await?.try_take() {
+            Ok(session) => Some(session),
+            Err(turn) => turn.open(|| std::future::ready(opened), |_| Some(SECOND)).await.ok(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_beyond_the_limit_wait_in_turn_until_a_session_returns_or_is_discarded() {
+        let pool = Arc::<SessionPool>::default();
+        let mut lent = Vec::new();
+        for index in 1..=MAX_SESSIONS as u64 {
+            lent.push(take(&pool, Ok(index)).await.expect("room"));
+        }
+        assert!(take(&pool, Ok(5000)).await.is_none());
+
+        let (first, second, ()) = tokio::join!(biased; take(&pool, Ok(5001)), take(&pool, Ok(5002)), async {
+            lent.pop().expect("a session").discard();
+            lent.remove(0);
+        });
+        assert_eq!([first, second].map(|taken| taken.expect("its turn").at().session), [1, 5002]);
+
+        drop(lent);
+        assert_eq!((pool.turns.available_permits(), lock(&pool.idle).len()), (MAX_SESSIONS, MAX_SESSIONS));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_cannot_open_a_session_takes_the_next_idle_one() {
+        let pool = Arc::<SessionPool>::default();
+        let held = take(&pool, Ok(7)).await.expect("room");
+        let before = held.at();
+
+        let (next, ()) = tokio::join!(take(&pool, Err(())), async {
+            tokio::time::sleep(SECOND * 5 / 2).await;
+            drop(held);
+        });
+
+        let next = next.expect("it has returned").at();
+        assert!(next.session == 7 && next.floor > before.seq);
     }
 }
