@@ -55,7 +55,7 @@
 //! | run a service in production, with settings, probes and backups | the module [`server`] |
 //! | run several nodes without it | [`Cluster::new`], [`Credentials::from_secret`] |
 //! | write, at any node and exactly once | [`RaftNode::propose_once`] |
-//! | keep many commands in flight, in their order | [`RaftNode::submit`], [`RaftNode::pipeline`] |
+//! | keep many commands in flight, in their order | [`RaftNode::propose_batch`], [`RaftNode::pipeline`] |
 //! | read | [`RaftNode::read`] is linearizable on any node; [`RaftNode::state`] is local |
 //! | follow changes of the state | [`RaftNode::watch`] |
 //! | do work on the leader only | [`RaftNode::wait_until_leading`], [`RaftNode::confirm_leadership`] |
@@ -168,9 +168,9 @@ pub use network::RaftNetwork;
 pub use node::metrics::buckets::histogram_buckets;
 #[doc(inline)]
 pub use node::{
-    Change, ChangeOptions, EventsError, InSession, Leadership, NodeBuilder, NodeEvent, NodeEvents, NodeStatus,
-    NodeView, NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Session, SessionError, StateWatch,
-    WatchFrom, WatchOptions,
+    BatchError, Change, ChangeOptions, EventsError, InSession, Leadership, NodeBuilder, NodeEvent, NodeEvents,
+    NodeStatus, NodeView, NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Session, SessionError,
+    StateWatch, WatchFrom, WatchOptions,
 };
 #[doc(inline)]
 pub use quic::{CongestionControl, Credentials, PeerCompression, Secret};

@@ -145,7 +145,7 @@ impl Command for EncodedCommand {
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let _room = client.room(until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room(1, until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let attempts = CommandAttempts {
             client,
             command: self,

@@ -41,7 +41,7 @@
 //! | call | retried |
 //! |---|---|
 //! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable, or a GOAWAY has excluded the call |
-//! | command of [`propose_once`](TypedClient::propose_once) or a [session](TypedSession) | also when its outcome is unknown |
+//! | command of [`propose_once`](TypedClient::propose_once), a [batch](TypedClient::propose_batch) or a [session](TypedSession) | also when its outcome is unknown |
 //! | read | always |
 //! | [watch](TypedClient::watch) | continues at another node |
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
@@ -65,7 +65,7 @@
 //!
 //! # Concurrent calls
 //! Concurrent commands are applied in any order, and so is a command whose outcome was unknown. Put changes that depend
-//! on each other into one command.
+//! on each other into one command, or into a [batch](TypedClient::propose_batch).
 //!
 //! Concurrent queries, and concurrent commands in a session, share a stream. A call is unary if it is alone, has more
 //! than 64 KiB, or is a retry. If a stream is refused or cut, as by a proxy, its calls are repeated as unary calls.
@@ -191,6 +191,8 @@ struct Inner {
     has_own_machine: AtomicBool,
     /// A response that could not be decoded has been logged.
     has_logged_undecodable: AtomicBool,
+    /// The number of permits in `room`.
+    under_way: usize,
     /// A permit for each command in flight.
     room: Arc<Semaphore>,
     in_use: InUse,
@@ -229,6 +231,7 @@ impl Client {
                 foundings: Foundings::default(),
                 has_own_machine: AtomicBool::new(false),
                 has_logged_undecodable: AtomicBool::new(false),
+                under_way,
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,
             }),

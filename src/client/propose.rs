@@ -32,7 +32,7 @@ impl Command for RouterCommand {
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<ProposeResponse, ClientError> {
-        let _room = client.room(until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room(1, until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let open_attempts = OpenAttempts::default();
         let attempt = || client.stream_attempt(self, position, &open_attempts, until);
         let result = retry(until, position.is_some(), unknown, attempt).await;
@@ -51,13 +51,13 @@ impl Client {
         command.replicate(self, None, self.until(), &mut None).await
     }
 
-    /// Waits until fewer than [`under_way`](super::ClientOptions::under_way) commands are in flight.
-    pub(super) async fn room(&self, until: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
-        if let Ok(room) = self.inner.room.try_acquire() {
+    /// Waits until `count` more commands fit into [`under_way`](super::ClientOptions::under_way).
+    pub(super) async fn room(&self, count: u32, until: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
+        if let Ok(room) = self.inner.room.try_acquire_many(count) {
             return Ok(room);
         }
         // Only a call that has to wait needs a timer.
-        match Box::pin(timeout_at(until, self.inner.room.acquire())).await {
+        match Box::pin(timeout_at(until, self.inner.room.acquire_many(count))).await {
             Ok(Ok(room)) => Ok(room),
             _ => Err(ClientError::Deadline { why: "too many commands are in flight".to_owned() }),
         }

@@ -14,7 +14,7 @@ use super::sessions::session::Session;
 use super::watches::watcher::MachineWatcher;
 use super::{Client, ClientOptions};
 use crate::grpc::ConnectError;
-use crate::node::{ReadConsistency, WatchOptions};
+use crate::node::{BatchError, ReadConsistency, WatchOptions};
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -77,6 +77,30 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// or if a response of more than 16 KiB is lost on its way.
     pub async fn propose_once(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         self.client.propose_once_to::<S>(command).await
+    }
+
+    /// Applies the commands in order, each exactly once, and returns their responses in that order. The call repeats
+    /// commands through elections and lost answers. A batch may have any length. Up to 256 of its commands are in
+    /// flight, and it fails once none has been applied within the client's deadline.
+    ///
+    /// An outcome is `None` where [`propose_once`](Self::propose_once) would fail with
+    /// [`AnswerNotKept`](ClientError::AnswerNotKept). The commands in flight share the 16 KiB for lost responses.
+    ///
+    /// A batch is not atomic: other commands may come between its own, and it may stop halfway. If you drop the
+    /// future, the commands up to some point are applied once, and the others never.
+    ///
+    /// # Errors
+    /// The batch stops at the first command that is refused or whose outcome stays unknown, and [`BatchError`] says
+    /// how far it got. A rejection by the state machine is a response, and stops nothing.
+    pub async fn propose_batch(
+        &self,
+        commands: &[S::Command],
+    ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response, ClientError>> {
+        let mut outcomes = Vec::with_capacity(commands.len());
+        match self.client.propose_rounds::<S>(commands, &mut outcomes).await {
+            Ok(()) => Ok(outcomes),
+            Err(error) => Err(BatchError { outcomes, ..error }),
+        }
     }
 
     /// Applies a command at most once, without a session, and returns its response.

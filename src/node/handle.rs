@@ -1,5 +1,6 @@
 //! [`RaftNode`]: the handle to a node.
 
+mod batch;
 #[cfg(feature = "grpc")]
 pub(crate) mod intake;
 pub(super) mod leadership;
@@ -11,6 +12,7 @@ pub(super) mod peer_status;
 pub(crate) mod pipeline;
 mod queue;
 pub(super) mod reads;
+pub(crate) mod rounds;
 pub(super) mod session;
 pub(crate) mod session_pool;
 mod stale;
@@ -95,9 +97,9 @@ pub struct ProposeOptions {
 /// When the last handle is dropped, the node closes in the background: it answers pending proposals with
 /// "unknown", then syncs and closes its log. [`shutdown`](Self::shutdown) does the same and waits for it.
 ///
-/// The methods are grouped by subject: [starting](#starting), [exactly once](#exactly-once), [proposing](#proposing),
-/// [reading](#reading), [the local state](#the-local-state), [sessions](#sessions), [pipelines](#pipelines),
-/// [watches](#watches), [leadership](#leadership), [members](#members),
+/// The methods are grouped by subject: [starting](#starting), [exactly once](#exactly-once), [batches](#batches),
+/// [proposing](#proposing), [reading](#reading), [the local state](#the-local-state), [sessions](#sessions),
+/// [pipelines](#pipelines), [watches](#watches), [leadership](#leadership), [members](#members),
 /// [members by their IDs](#members-by-their-ids), [status](#status) and
 /// [maintenance](#maintenance). In their examples, `node` runs a map whose command is a key with its value, and
 /// `cluster` is a `testing::TestCluster` of such nodes.

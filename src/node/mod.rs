@@ -43,6 +43,7 @@ pub use handle::leadership::Leadership;
 pub use handle::members::ChangeOptions;
 pub use handle::pipeline::{Outcomes, Pipeline, PipelineTicket};
 pub use handle::reads::{ReadConsistency, ReadOptions};
+pub use handle::rounds::BatchError;
 pub use handle::session::{Session, SessionError};
 pub use handle::{DEFAULT_DEADLINE, Proposal, ProposeOptions, RaftNode};
 pub use proposal::envelope::{InSession, decode_command};

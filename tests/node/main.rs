@@ -1,6 +1,8 @@
 //! Nodes embedded in this process, with their log and their transport.
 
 mod addresses;
+#[cfg(feature = "testing")]
+mod batches;
 #[path = "../common/mod.rs"]
 mod common;
 #[cfg(feature = "testing")]

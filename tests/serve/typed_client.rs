@@ -196,3 +196,83 @@ fn a_faulty_client_toml_is_refused_by_its_keys_in_the_library_and_by_the_flags_i
     assert!(options.endpoints.is_empty() && options.identity.is_some());
     Ok(())
 }
+
+#[tokio::test]
+async fn a_batch_of_any_length_is_applied_in_order_and_replaces_a_closed_session() -> Outcome {
+    let _guard = waiting_guard();
+    let server = TestServer::start(shop()).await;
+    let node = server.node().await;
+    let mut options = server.client_options(Role::Writer, "till");
+    options.deadline = TIMEOUT;
+    let client = StockClient::new(options.clone())?;
+    assert!(client.propose_batch(&[]).await?.is_empty());
+    assert_eq!(node.sessions(), 0);
+
+    let counts = |from, to| (from..=to).map(Some).collect::<Vec<Option<u64>>>();
+    let spawned = client.clone();
+    let outcomes = tokio::spawn(async move { spawned.propose_batch(&vec![add("nails", 1); 600]).await });
+    assert_eq!(outcomes.await??, counts(1, 600));
+    assert_eq!(node.sessions(), 1);
+
+    // The session's ID is the index of one of the first entries.
+    for index in 1..20 {
+        let _ = node.close_session(index, Default::default()).await;
+    }
+    assert_eq!(node.sessions(), 0);
+    assert_eq!(client.propose_batch(&vec![add("nails", 1); 3]).await?, counts(601, 603));
+
+    // These are more bytes than a round has, and more commands than this client lets into flight.
+    options.under_way = 4;
+    let large = vec![add(&"x".repeat(40 << 10), 1); 7];
+    assert_eq!(client.propose_batch(&large).await?, counts(1, 7));
+    assert_eq!(StockClient::new(options)?.propose_batch(&large).await?, counts(8, 14));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_batch_stops_at_a_command_that_is_denied_or_too_large() -> Outcome {
+    let _guard = waiting_guard();
+    let builder = shop().authorize(|_, (item, _)| if item == "gold" { Err("not your gold".into()) } else { Ok(()) });
+    let server = TestServer::start(builder).await;
+    let client = StockClient::from(server.client(Role::Writer));
+
+    for (item, refused, why) in
+        [("nails", "gold".to_owned(), "not your gold"), ("screws", "x".repeat(2 << 20), "bytes")]
+    {
+        let mut batch = vec![add(item, 1); 600];
+        batch[300].0 = refused;
+        let error = client.propose_batch(&batch).await.expect_err("it is refused");
+
+        assert!(error.to_string().contains(why), "{error}");
+        assert_eq!((error.outcomes, error.unknown), ((1..=300).map(Some).collect(), 0));
+        assert_eq!(client.propose_once(&add(item, 0)).await?, 300);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dropped_batch_leaves_the_next_call_its_own_responses() -> Outcome {
+    let _guard = waiting_guard();
+    let server = TestServer::start(shop()).await;
+    let node = server.node().await;
+    let client = StockClient::from(server.client(Role::Writer));
+
+    let batch = vec![add("nails", 1); 100_000];
+    tokio::select! {
+        _ = client.propose_batch(&batch) => panic!("it is too long for that"),
+        reached = node.wait_applied(300, TIMEOUT) => assert!(reached.is_ok()),
+    }
+    assert_eq!(client.propose_batch(&[add("screws", 7), add("screws", 1)]).await?, [Some(7), Some(8)]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_response_that_the_client_cannot_decode_does_not_stop_a_batch() -> Outcome {
+    let _guard = waiting_guard();
+    let server = TestServer::start(ServerBuilder::new(InMemory::<New>::default)).await;
+    let client = TypedClient::<InMemory<Old>>::from(server.client(Role::Writer));
+
+    let outcomes = client.propose_batch(&[true, false, true]).await?;
+    assert!(matches!(outcomes[..], [Some(OldResponse::Granted), None, Some(OldResponse::Granted)]), "{outcomes:?}");
+    Ok(())
+}

@@ -1,5 +1,6 @@
 //! Sends the commands of a session in order, several at a time.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -7,8 +8,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::numbers::BATCH;
-use super::position::request_with_founding;
+use super::position::{Position, request_with_founding};
 use super::session::Session;
+use crate::client::Client;
 use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
 use crate::client::failures::{CommandReply, is_missing_route};
@@ -23,12 +25,12 @@ use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem, SubmitItems,
+    self, Certainty, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem, SubmitItems,
 };
 use crate::router::RouterCommand;
 
 /// The commands of one attempt.
-struct Sending<C> {
+pub(super) struct Sending<C> {
     commands: Vec<C>,
     /// The place of the first command. The others have consecutive numbers.
     first: InSession,
@@ -37,7 +39,7 @@ struct Sending<C> {
 }
 
 /// A command with the call that carries several in order.
-trait Batched: Clone + Send + Sync + 'static {
+pub(super) trait Batched: Clone + Send + Sync + 'static {
     type Response: Send + 'static;
 
     /// Whether a node appends no command after an invalid one, so that a batch may need an attempt for each.
@@ -88,53 +90,73 @@ impl Session {
         &self,
         commands: impl ExactSizeIterator<Item = C>,
     ) -> Result<Vec<Result<C::Response, ClientError>>, ClientError> {
-        let until = self.client.until();
-        let mut batch = Batch::new(commands)?;
-        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
-        if let Err(error) = self.send_batch(&mut batch, reserved.first, until).await {
-            batch.give_up(&error);
+        let count = commands.len();
+        if count > BATCH {
+            return Err(ClientError::Invalid {
+                field: "commands".to_owned(),
+                why: format!("are {count}, but a batch has at most {BATCH}"),
+            });
         }
-        Ok(batch.results.into_iter().flatten().collect())
+
+        let until = self.client.until();
+        let batch = Batch::new(commands.collect(), OnRefusal::Continue);
+        let reserved = self.reserve(count as u64, until).await?;
+        Ok(self.client.send_batch(batch, self.position(reserved.first), until).await)
+    }
+}
+
+impl Client {
+    /// Sends the commands of a batch, numbered from `first`, and returns a result for each.
+    pub(super) async fn send_batch<C: Batched>(
+        &self,
+        mut batch: Batch<C>,
+        first: Position<'_>,
+        until: Instant,
+    ) -> Vec<Result<C::Response, ClientError>> {
+        let error = self.repeat_batch(&mut batch, first, until).await.err();
+        // Without an error, only the commands behind a refusal can lack a result.
+        let why = "an earlier command of the batch was refused";
+        batch.finish(&error.unwrap_or_else(|| ClientError::Deadline { why: why.to_owned() }))
     }
 
-    /// Sends all commands from the first one without a result, until each has one. Commands that were applied before
+    /// Sends all commands from the first one without a result, until none is open. Commands that were applied before
     /// return the same response again.
-    async fn send_batch<C: Batched>(
+    async fn repeat_batch<C: Batched>(
         &self,
         batch: &mut Batch<C>,
-        first: u64,
+        first: Position<'_>,
         mut until: Instant,
     ) -> Result<(), ClientError> {
-        let leader = &self.client.inner.leader;
-        while let Some(open) = batch.first_open() {
-            let commands = &batch.commands[open..];
+        let leader = &self.inner.leader;
+        while let Some(open) = batch.open() {
+            let commands = &batch.commands[open.clone()];
+            let position = Position { seq: first.seq + open.start as u64, ..first };
             let open_attempts = OpenAttempts::default();
-            let attempt = || self.batch_attempt(commands, first + open as u64, &open_attempts, until);
+            let attempt = || self.batch_attempt(commands, &position, &open_attempts, until);
             let mut unknown = None;
             let answered = retry(until, true, &mut unknown, attempt).await;
             if unknown.is_some() {
-                batch.unknown[open..].fill(unknown);
+                batch.unknown[open.clone()].fill(unknown);
             }
             let (connection, replies) = answered?;
 
-            let refusal = batch.settle(open, replies);
-            let applied = batch.results[open..].iter().flatten().flatten();
+            let refusal = batch.settle(open.start, replies);
+            let applied = batch.results[open.start..].iter().flatten().flatten();
             if let Some(index) = applied.map(C::index).max() {
-                let founding = self.position(first).session.founding;
-                self.client.inner.foundings.note(founding, index);
+                self.inner.foundings.note(first.session.founding, index);
             }
 
-            if batch.first_open().is_none() {
+            let Some(still_open) = batch.open() else {
                 leader.served();
                 break;
-            }
+            };
 
             if let Some(refusal) = refusal {
                 leader.after_refusal::<()>(&connection, &refusal).await;
             }
-            if C::STOPS_AT_INVALID && batch.first_open() > Some(open) {
-                // Invalid commands must not use up the time of the others.
-                until = self.client.until();
+            if C::STOPS_AT_INVALID && still_open.start > open.start {
+                // Invalid or slow commands must not use up the time of the others.
+                until = self.until();
             } else {
                 pause(until).await;
             }
@@ -142,27 +164,22 @@ impl Session {
         Ok(())
     }
 
-    /// Sends commands once, numbered from `first`. Returns their replies, unless the node has taken none of them.
+    /// Sends commands once, numbered from `position`. Returns their replies, unless the node has taken none of them.
     async fn batch_attempt<C: Batched>(
         &self,
         commands: &[C],
-        first: u64,
+        position: &Position<'_>,
         open_attempts: &OpenAttempts,
         until: Instant,
     ) -> Attempted<(Arc<Connection>, Vec<CommandReply<C::Response>>)> {
-        let leader = &self.client.inner.leader;
+        let leader = &self.inner.leader;
         let connection = leader.connection(until).await?;
 
-        let position = self.position(first);
-        let sending = Sending {
-            commands: commands.to_vec(),
-            first: position.fields(),
-            forward: self.client.inner.forward,
-            until,
-        };
+        let sending =
+            Sending { commands: commands.to_vec(), first: position.fields(), forward: self.inner.forward, until };
         let request = request_with_founding(sending, position.session.founding, until);
 
-        let client = self.client.clone();
+        let client = self.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {
             let leader = &client.inner.leader;
@@ -308,8 +325,16 @@ fn refusal_of_all<R>(replies: &[CommandReply<R>]) -> Option<&Outcome> {
     }
 }
 
+/// What becomes of the commands behind one that is refused for good, such as an invalid one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnRefusal {
+    Continue,
+    Stop,
+}
+
 /// A batch and the results so far. The three vectors have the same length.
-struct Batch<C: Batched> {
+pub(super) struct Batch<C: Batched> {
+    on_refusal: OnRefusal,
     commands: Vec<C>,
     results: Vec<Option<Result<C::Response, ClientError>>>,
     /// Why an attempt may have applied the command.
@@ -317,23 +342,19 @@ struct Batch<C: Batched> {
 }
 
 impl<C: Batched> Batch<C> {
-    fn new(commands: impl ExactSizeIterator<Item = C>) -> Result<Self, ClientError> {
+    pub(super) fn new(commands: Vec<C>, on_refusal: OnRefusal) -> Self {
         let count = commands.len();
-        if count > BATCH {
-            return Err(ClientError::Invalid {
-                field: "commands".to_owned(),
-                why: format!("are {count}, but a batch has at most {BATCH}"),
-            });
-        }
-        Ok(Self {
-            commands: commands.collect(),
-            results: (0..count).map(|_| None).collect(),
-            unknown: vec![None; count],
-        })
+        Self { on_refusal, commands, results: (0..count).map(|_| None).collect(), unknown: vec![None; count] }
     }
 
-    fn first_open(&self) -> Option<usize> {
-        self.results.iter().position(Option::is_none)
+    /// The commands of the next attempt, if one is needed.
+    fn open(&self) -> Option<Range<usize>> {
+        let stops = |result: &Option<Result<C::Response, ClientError>>| match result {
+            Some(Err(error)) => self.on_refusal == OnRefusal::Stop && error.certainty() != Certainty::Applied,
+            _ => false,
+        };
+        let end = self.results.iter().position(stops).unwrap_or(self.results.len());
+        Some(self.results[..end].iter().position(Option::is_none)?..end)
     }
 
     /// Stores the replies from command `open` on. Returns the first reply that is not final, if it is a refusal.
@@ -362,11 +383,11 @@ impl<C: Batched> Batch<C> {
         first_not_final.flatten()
     }
 
-    /// Ends all commands without a result.
-    fn give_up(&mut self, error: &ClientError) {
-        for (result, unknown) in self.results.iter_mut().zip(&self.unknown) {
-            result.get_or_insert_with(|| Err(error_after_attempts(unknown.as_deref(), error.clone())));
-        }
+    /// Returns the results, with `error` for the commands that have none.
+    fn finish(self, error: &ClientError) -> Vec<Result<C::Response, ClientError>> {
+        let results = self.results.into_iter().zip(self.unknown);
+        let failed = |unknown: Option<String>| error_after_attempts(unknown.as_deref(), error.clone());
+        results.map(|(result, unknown)| result.unwrap_or_else(|| Err(failed(unknown)))).collect()
     }
 }
 
@@ -380,15 +401,32 @@ mod tests {
         let unknown = || CommandReply::of_failure(Some(Outcome::Unknown(Default::default())));
         let lost = || CommandReply::of_failure(Some(Outcome::NotLeader(Default::default())));
         let commands = vec![proto::RouterCommand::default(); 4];
-        let mut batch = Batch::new(commands.into_iter()).expect("a small batch");
+        let mut batch = Batch::new(commands, OnRefusal::Continue);
         let refusal = batch.settle(0, vec![response(5), unknown(), response(7), lost()]);
         assert!(refusal.is_none());
-        assert_eq!(batch.first_open(), Some(1));
+        assert_eq!(batch.open(), Some(1..4));
         let refusal = batch.settle(1, vec![response(6), response(9), lost()]);
         assert!(matches!(refusal, Some(Outcome::NotLeader(_))));
-        assert_eq!(batch.first_open(), Some(3));
+        assert_eq!(batch.open(), Some(3..4));
         let indexes: Vec<_> = batch.results[..3].iter().flatten().flatten().map(|response| response.index).collect();
         assert_eq!(indexes, [5, 6, 7]);
         assert!(batch.unknown[1].is_some() && batch.unknown[3].is_none());
+    }
+
+    #[test]
+    fn a_batch_that_stops_at_a_refusal_repeats_only_the_commands_before_it() {
+        let failure = |outcome| CommandReply::of_failure(Some(outcome));
+        let mut batch = Batch::new(vec![proto::RouterCommand::default(); 4], OnRefusal::Stop);
+        let replies = vec![
+            CommandReply::Final(Err(ClientError::AnswerNotKept)),
+            failure(Outcome::Unknown(Default::default())),
+            failure(Outcome::Invalid(Default::default())),
+            failure(Outcome::NotAppended(Default::default())),
+        ];
+
+        batch.settle(0, replies);
+        assert_eq!(batch.open(), Some(1..2));
+        batch.settle(1, vec![CommandReply::Final(Ok(ProposeResponse::default()))]);
+        assert_eq!(batch.open(), None);
     }
 }

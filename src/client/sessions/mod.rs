@@ -9,6 +9,7 @@ pub(super) mod numbered;
 pub(super) mod numbers;
 pub(super) mod once;
 pub(super) mod position;
+mod rounds;
 pub(super) mod session;
 
 use crate::concurrency as sync;

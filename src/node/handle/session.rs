@@ -18,7 +18,7 @@ use crate::state_machine::{ResponseKind, StateMachine};
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
 /// Pause between two attempts at one command.
-const PAUSE: Duration = Duration::from_millis(10);
+pub(super) const PAUSE: Duration = Duration::from_millis(10);
 /// How long a former leader's answer is awaited once another leader is known. One that has handed over still answers,
 /// and the cluster may not have stored that response.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);

@@ -1,7 +1,8 @@
-//! The sessions that `propose_once` keeps, on a node and in the Rust client.
+//! The sessions that `propose_once` and `propose_batch` keep, on a node and in the Rust client.
 //!
-//! A session carries one command at a time, whose number is also its floor. So the response has all of the session's
-//! room, and a command whose call was cancelled can no longer be applied once the next one has been.
+//! A session carries one command or one round of a batch at a time, whose first number is also its floor. So the
+//! responses have all of the session's room, and a command whose call was cancelled can no longer be applied once one
+//! of the next call has been.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
@@ -11,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
-use crate::config::limits::SESSION_IDLE_US;
+use crate::config::limits::{SESSION_IDLE_US, SESSION_WINDOW};
 use crate::node::proposal::envelope::InSession;
 use crate::types::{Incarnation, LogIndex};
 
@@ -54,7 +55,7 @@ pub(crate) struct SessionPool {
 #[derive(Debug)]
 struct OpenSession {
     id: SessionId,
-    /// The number of its current or last command.
+    /// The first number of its current or last call.
     seq: u64,
     /// The cluster has seen the session at this time or later.
     renewed: Instant,
@@ -66,7 +67,7 @@ pub(crate) struct Turn {
     pool: Arc<SessionPool>,
 }
 
-/// A session that is lent for one command. It returns to its pool when it is dropped.
+/// A session that is lent with one window of numbers. It returns to its pool when it is dropped.
 #[derive(Debug)]
 pub(crate) struct PooledSession {
     /// It ends after the session has returned, so that the next call finds that.
@@ -162,7 +163,7 @@ impl Turn {
     }
 
     fn lend(self, mut session: OpenSession, lent: Instant) -> PooledSession {
-        session.seq += 1 + self.pool.steps.hash_one(session.seq) % MAX_STEP;
+        session.seq += SESSION_WINDOW + self.pool.steps.hash_one(session.seq) % MAX_STEP;
         PooledSession {
             turn: self,
             at: InSession { session: session.id.index, seq: session.seq, floor: session.seq },
@@ -191,7 +192,7 @@ impl OpenSession {
 }
 
 impl PooledSession {
-    /// The session fields of the command.
+    /// The session fields of the first command.
     pub(crate) fn at(&self) -> InSession {
         self.at
     }
@@ -283,6 +284,6 @@ mod tests {
         });
 
         let next = next.expect("it has returned").at();
-        assert!(next.session == 7 && next.floor > before.seq);
+        assert!(next.session == 7 && next.floor >= before.seq + SESSION_WINDOW);
     }
 }

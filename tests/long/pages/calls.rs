@@ -23,11 +23,11 @@ mod calls {
 
         // More than one part of a watch's state, so that `scan` has to continue.
         let row = |nth| (format!("stock/{nth}"), "x".repeat(1000));
-        load(&follower, &(0..300).map(row).collect::<Vec<_>>()).await?;
+        follower.propose_batch((0..300).map(row).collect()).await?;
         let copies = RefCell::new(Vec::new());
         let changes = async {
             until("the state", async || !copies.borrow().is_empty()).await;
-            restock(&leader, &["stock/nails", "tools/saw", "stock/screws"]).await?;
+            restock(&leader, &["stock/nails", "tools/saw", "stock/screws"]).await;
             until("the changes", async || copies.borrow().len() == 3).await;
             write_then_read(&leader, &follower).await
         };
