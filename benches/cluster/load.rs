@@ -16,7 +16,7 @@ use crate::common::medium::Medium;
 const LARGEST_OFFSET: usize = 128;
 /// From here on, offsets keep their encoded width for longer than any run takes.
 const FIRST_OFFSET: u64 = 1 << 35;
-const FORWARD: ProposeOptions = ProposeOptions { deadline: None, forward: true };
+pub(crate) const FORWARD: ProposeOptions = ProposeOptions { deadline: None, forward: true };
 
 /// Configurations are cut from these, so that they compress as real records do.
 static RECORDS: &[u8] = include_bytes!("../../examples/conveyor-day.ndjson");

@@ -4,6 +4,7 @@
 //! system every sync call is issued but nothing is kept, so those figures show the software alone.
 //!
 //! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
+//! * `cluster_ways/...` gives a counter batches, pipelines or `propose_once` from many callers, on the RAM file system.
 //!
 //! The others run only when they are named:
 //!
@@ -23,6 +24,7 @@ mod load;
 mod map;
 mod states;
 mod store;
+mod ways;
 
 use std::time::Duration;
 
@@ -126,6 +128,7 @@ fn main() {
     }
     if ARGS.runs_criterion(&["follower", "store"]) {
         track(&runtime, "cluster_commit", &CLIENTS, PeerCompression::None);
+        ways::track(&runtime);
         if ARGS.includes_long() {
             track(&runtime, "cluster_payload", &PAYLOADS, PeerCompression::None);
             track(&runtime, "cluster_lz4", &PAYLOADS, PeerCompression::Lz4);
