@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use super::data_files::{Obstacle, is_node_file, is_snapshot, names_in, obstacle};
 use super::restore::{RestoreError, io_error, is_link, restored_directory};
-use crate::node::IN_MEMORY_FILE;
 use crate::node::recover::{RecoverError, aside, parent};
 use crate::node::start::abstention::has_run;
 use crate::node::start::founding::{CHECK_STORE, RECOVERED};
+use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::snapshot::last_of;
 use crate::state_machine::StateMachine;
 use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verified, verify};
