@@ -1,10 +1,11 @@
-//! Recovery from a lost quorum: a new single-node cluster from one surviving data directory.
+//! Recovery from a lost quorum or a harmful command: a new single-node cluster from one data directory.
 //!
 //! No protocol can do this safely: the directory may lack acknowledged entries and may hold entries that were never
 //! committed. So recovery is offline and explicit, and makes *another* cluster, with a new ID and an empty log. Members
 //! of the old cluster cannot join it.
 //!
 //! [`Survivor::read`] locks the old directory and rebuilds its state, without changing anything.
+//! [`Survivor::read_until`] stops at an entry, and so undoes the later ones.
 //! [`Survivor::plan`] describes what recovery would do. [`Survivor::found`] creates the new directory.
 //!
 //! ```no_run
@@ -37,14 +38,13 @@ use super::apply::replica_error::{ApplyError, EntryError};
 use super::apply::replica_state::ReplicaState;
 use super::panics::panic_text;
 use super::start::restore::restore_snapshot;
-use super::untyped::info::MachineInfo;
 use super::untyped::machine::DynMachine;
 use super::untyped::replica::DynReplica;
-use crate::core::{Configuration, MemberInfo, READ_LEVEL};
+use crate::core::{Configuration, MemberInfo, READ_LEVEL, Versions};
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
-use crate::types::{ClusterId, Entry, LogId, LogIndex, Micros, ReplicaId, Term};
-use crate::wal::{DirReader, Files, OfflineLog, Verified};
+use crate::types::{ClusterId, Entry, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
+use crate::wal::{DirReader, Files, OfflineLog, Verified, VisitError};
 
 pub use error::RecoverError;
 pub use new_cluster::{NewCluster, SavedState, seed};
@@ -71,6 +71,8 @@ pub struct RecoveryPlan {
     pub snapshot: Option<LogId>,
     /// The highest index known to be committed; later entries may have been.
     pub committed: LogIndex,
+    /// The first and the last entry whose state the directory can give. The first is that of its snapshot or store.
+    pub range: (LogIndex, LogIndex),
     /// The last entry of the old cluster that the new cluster's state reflects.
     pub last: LogId,
     /// Digest of that state.
@@ -79,6 +81,8 @@ pub struct RecoveryPlan {
     pub members: (LogIndex, Vec<MemberInfo>),
     /// Entries up to `last` that the old cluster skipped.
     pub skipped: Vec<LogIndex>,
+    /// How many of the [undone](Self::undone) entries are commands.
+    pub undone_commands: u64,
     /// The log was repaired: it lacks entries that the replica acknowledged.
     pub repaired: bool,
 }
@@ -90,10 +94,16 @@ impl RecoveryPlan {
         (first <= self.last.index).then_some((first, self.last.index))
     }
 
+    /// The first and the last entry that [`Survivor::read_until`] has left out.
+    pub fn undone(&self) -> Option<(LogIndex, LogIndex)> {
+        let first = self.last.index + 1;
+        (first <= self.range.1).then_some((first, self.range.1))
+    }
+
     /// The first and the last entry of the log that do not become part of the new state: a newer snapshot shows that
     /// others were committed instead.
     pub fn superseded(&self) -> Option<(LogIndex, LogIndex)> {
-        let first = self.last.index + 1;
+        let first = self.range.1 + 1;
         (first <= self.log_last.index).then_some((first, self.log_last.index))
     }
 }
@@ -108,7 +118,8 @@ pub struct Survivor<S> {
 pub(crate) struct SurvivingDirectory {
     /// Log time at the last entry.
     time_us: Micros,
-    configuration: Configuration,
+    /// The versions that were in force there, at which the new cluster begins.
+    pub(crate) versions: Versions,
     pub(crate) plan: RecoveryPlan,
     /// Keeps other processes out of the directory.
     _lock: File,
@@ -127,12 +138,26 @@ impl<S: StateMachine> Survivor<S> {
     /// # Errors
     /// If it is in use, damaged, blank, or holds a state that cannot be rebuilt by this release.
     pub fn read(dir: impl AsRef<Path>, machine: S) -> Result<Self, RecoverError> {
+        Self::read_to(dir.as_ref(), machine, None)
+    }
+
+    /// As [`read`](Self::read), but stops after the entry `index`, so that **all later commands are lost**. The state,
+    /// its sessions and its versions are those that the old cluster had there. An entry that the cluster has skipped
+    /// stays skipped, even if it decided so later.
+    ///
+    /// # Errors
+    /// As `read`, and if `index` is outside the [range](RecoveryPlan::range) of the directory.
+    pub fn read_until(dir: impl AsRef<Path>, machine: S, index: LogIndex) -> Result<Self, RecoverError> {
+        Self::read_to(dir.as_ref(), machine, Some(index))
+    }
+
+    fn read_to(dir: &Path, machine: S, until: Option<LogIndex>) -> Result<Self, RecoverError> {
         if S::ON_DISK {
             let why = "a state machine on disk is recovered from its store, with `SavedState`";
             return Err(RecoverError::State(why.to_owned()));
         }
         let make = || Ok(Box::new(ReplicaState::new(machine)));
-        let (directory, state) = SurvivingDirectory::read(dir.as_ref(), make)?;
+        let (directory, state) = SurvivingDirectory::read(dir, until, make)?;
         Ok(Self { state, directory })
     }
 
@@ -152,6 +177,7 @@ impl SurvivingDirectory {
     /// returns a copy of the replica's store, since the rest of the log is applied to it.
     pub(crate) fn read<R: DynReplica + ?Sized>(
         dir: &Path,
+        until: Option<LogIndex>,
         make: impl FnOnce() -> io::Result<Box<R>>,
     ) -> Result<(Self, Box<R>), RecoverError> {
         let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
@@ -173,40 +199,46 @@ impl SurvivingDirectory {
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
 
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
-        let restored = (head.last.index > 0).then_some(&head);
-        let newest = newest_configuration(state.machine.info(), &log, restored, goes_on)?;
-        let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
+        let end = if goes_on { log.verified.last.index } else { head.last.index };
+        // Only the newest configuration has all skips. Its versions may be those of an upgrade that is being undone.
+        let newest = configuration_at(&log, &head, end)?;
+        let (index, newest) = newest.ok_or(RecoverError::Blank { directory: place })?;
 
+        let range = (head.last.index.max(1), end);
+        let until = until.unwrap_or(end);
+        let in_force = configuration_at(&log, &head, until)?.filter(|_| (range.0..=end).contains(&until));
+        let versions = in_force.ok_or(RecoverError::OutOfRange { index: until, range })?.1.versions();
+        let supported = state.machine.info().check_versions(versions, READ_LEVEL);
+        supported.map_err(|why| RecoverError::State(why.to_string()))?;
+
+        let mut plan = plan(dir, &log.verified, (index, newest.members().cloned().collect()));
         let mut at = (head.last, head.time_us);
         if goes_on {
-            log.entries_after(head.last.index, |entry| apply(&mut *replica, &configuration.skipped, &mut at, &entry))
-                .map_err(|why| RecoverError::State(why.to_string()))?;
+            let replayed = log.entries_after(head.last.index, |entry| {
+                if entry.id.index <= until {
+                    return apply(&mut *replica, &newest.skipped, &mut at, &entry);
+                }
+                plan.undone_commands += u64::from(entry.kind == EntryKind::Command);
+                Ok(())
+            });
+            replayed.map_err(|why| replay_failure(&why, at.0.index, range.0))?;
         }
 
-        let members = (index, configuration.members().cloned().collect());
-        let mut plan = plan(dir, &log.verified, members);
         plan.snapshot = stored.map(|stored| stored.last);
-        plan.committed = plan.committed.max(head.last.index).min(at.0.index);
+        plan.committed = plan.committed.max(head.last.index).min(end);
+        plan.range = range;
         plan.last = at.0;
         plan.digest = replica.state().digest();
-        let skipped = configuration.skipped.iter().copied();
-        plan.skipped = skipped.filter(|skipped| *skipped <= at.0.index).collect();
-
-        let directory = Self { time_us: at.1, configuration, plan, _lock: lock };
-        Ok((directory, replica))
-    }
-
-    /// The versions that the new cluster begins at.
-    #[cfg(feature = "server")]
-    pub(crate) fn versions(&self) -> crate::core::Versions {
-        self.configuration.versions()
+        plan.skipped = newest.skipped.into_iter().filter(|skipped| *skipped <= until).collect();
+        Ok((Self { time_us: at.1, versions, plan, _lock: lock }, replica))
     }
 
     /// This replica in its newest configuration.
     fn member(&self) -> Option<&MemberInfo> {
         let me = self.plan.replica;
-        let same = self.configuration.members().find(|member| member.replica == me);
-        same.or_else(|| self.configuration.member(me.node))
+        let (_, members) = &self.plan.members;
+        let same = members.iter().find(|member| member.replica == me);
+        same.or_else(|| members.iter().find(|member| member.replica.node == me.node))
     }
 }
 
@@ -234,29 +266,32 @@ fn resume_store<F: Files>(
     Err(RecoverError::State(why))
 }
 
-/// The newest configuration of the log if the log becomes part of the state, or that of the snapshot.
-fn newest_configuration<F: Files>(
-    machine: &MachineInfo,
+/// The configuration that is in force at the entry `at`, and its index. `head` is that of the restored state.
+fn configuration_at<F: Files>(
     log: &OfflineLog<'_, F>,
-    head: Option<&SnapshotHead>,
-    goes_on: bool,
+    head: &SnapshotHead,
+    at: LogIndex,
 ) -> Result<Option<(LogIndex, Configuration)>, RecoverError> {
-    let read = |index: LogIndex, payload: &[u8]| {
-        let wrong = |why: String| RecoverError::State(format!("entry {index}: {why}"));
-        let read = Configuration::decode(payload).map_err(|error| wrong(error.to_string()))?;
-        match machine.check_versions(read.versions(), READ_LEVEL).err() {
-            Some(why) => Err(RecoverError::State(why.to_string())),
-            None => Ok((index, read)),
-        }
+    let in_log = log.configurations().filter(|entry| (head.last.index + 1..=at).contains(&entry.id.index));
+    let (index, payload) = match in_log.last() {
+        Some(entry) => (entry.id.index, &entry.payload[..]),
+        None if head.last.index > 0 => (head.configuration.0, &head.configuration.1[..]),
+        None => return Ok(None),
     };
 
-    let known = head.map_or(0, |head| head.configuration.0);
-    let in_log = log.configurations().filter(|entry| entry.id.index > known);
-    match (in_log.last().filter(|_| goes_on), head) {
-        (Some(entry), _) => read(entry.id.index, &entry.payload).map(Some),
-        (None, Some(head)) => read(head.configuration.0, &head.configuration.1).map(Some),
-        (None, None) => Ok(None),
-    }
+    let read = Configuration::decode(payload).map_err(|why| RecoverError::State(format!("entry {index}: {why}")))?;
+    Ok(Some((index, read)))
+}
+
+/// `applied` is the last entry that was applied, and `first` the first whose state the directory can give.
+fn replay_failure(why: &VisitError<ApplyError>, applied: LogIndex, first: LogIndex) -> RecoverError {
+    RecoverError::State(match why {
+        VisitError::Visitor(_) if applied >= first => format!(
+            "{why}. Use a program that can apply it, or undo it and all later entries with `--until` or \
+             `Survivor::read_until`, for which this directory has entries {first}..={applied}"
+        ),
+        _ => why.to_string(),
+    })
 }
 
 fn apply(
@@ -286,10 +321,12 @@ fn plan(dir: &Path, log: &Verified, members: (LogIndex, Vec<MemberInfo>)) -> Rec
         log_last: log.last,
         snapshot: None,
         committed: log.commit,
+        range: (0, 0),
         last: log.last,
         digest: 0,
         members,
         skipped: Vec::new(),
+        undone_commands: 0,
         repaired: log.repairing.is_some(),
     }
 }

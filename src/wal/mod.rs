@@ -82,6 +82,7 @@ use crate::concurrency as sync;
 pub(crate) use directory::leads_to;
 #[doc(hidden)]
 pub use directory::{DirFiles, MappedDir};
+pub(crate) use error::VisitError;
 #[doc(hidden)]
 pub use error::{Damage, LogFailure, OpenError, ReadError, RepairError, WriteError};
 #[doc(hidden)]

@@ -206,6 +206,37 @@ fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
 }
 
 #[test]
+fn a_command_of_a_serde_service_is_undone_by_commands() {
+    let service = Service::new("service");
+    let _guard = common::real_time_guard();
+    let own = |args: &str| service.own(&format!("{args} --timeout 30"));
+    let status = || serde_json::from_str::<serde_json::Value>(&own("status -o json -e unix:2.sock")).expect("JSON");
+    service.operate("certs secret --out secret");
+    let nodes = service.start("shop", false);
+    own(r#"propose ["colour","red"] -e unix:2.sock"#);
+    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("red"));
+    let sound = status();
+    own(r#"propose ["colour","ruined"] -e unix:2.sock"#);
+    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("ruined"));
+    assert!(nodes.into_iter().all(|node| node.terminate().success()));
+    let before = files_of(&service.site.path("shop-2"));
+
+    // An entry's line has its offset, and then its term and index.
+    let dump = service.own("wal dump shop-2");
+    let id = dump.lines().find(|line| line.contains("ruined")).and_then(|line| line.split_whitespace().nth(1));
+    let harmful: u64 = id.and_then(|id| id.split_once('.')?.1.parse().ok()).expect("an index");
+    service.write_settings("rescued", 1, true);
+    let made = service.own(&format!("recover shop-2 --until {} --config node-1.toml --yes --json", harmful - 1));
+    let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
+    assert_eq!((&made["plan"]["digest"], &made["plan"]["undone_commands"]), (&sound["digest"], &1.into()));
+    assert!(files_of(&service.site.path("shop-2")) == before, "the old directory is changed");
+
+    let _nodes = service.start("rescued", true);
+    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("red"));
+    assert_eq!(status()["digest"], sound["digest"]);
+}
+
+#[test]
 fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
     let service = Service::new("sqlite");
     let _guard = common::real_time_guard();

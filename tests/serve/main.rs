@@ -21,6 +21,7 @@ mod metrics;
 #[cfg(feature = "testing")]
 mod outbox;
 mod python;
+mod recover;
 mod refusals;
 #[cfg(feature = "testing")]
 mod request_memory;

@@ -151,6 +151,34 @@ async fn recovery_applies_the_entries_that_a_store_had_lost() {
 }
 
 #[tokio::test]
+async fn recovery_until_an_entry_needs_a_store_that_is_not_past_it() {
+    if !in_own_process() {
+        return;
+    }
+    let _guard = common::waiting_guard();
+    let (old, new) = (Site::new(1), Site::new(1));
+    let (store, mut copies) = (old.path("data-1/store/map"), Vec::new());
+    for key in ["a", "b", "c"] {
+        let server = host(&old).start().await.expect("started");
+        assert!(put(&server, key).await);
+        let index = server.node().await.expect("it runs").digest().await.0;
+        server.stop().await.expect("stopped");
+        copies.push((index, fs::read(&store).expect("a store")));
+    }
+    let (from, to, until) = (old.dir.path().display(), new.dir.path().display(), copies[1].0);
+    let args = format!("recover {from}/data-1 --until {until} --into {to}/data-1 --certs {to}/certs --yes");
+    assert_eq!(host(&old).run_with(args.split(' ')), ExitCode::FAILURE);
+    assert!(!new.path("data-1").exists());
+
+    fs::write(&store, &copies[0].1).expect("written");
+    assert_eq!(host(&old).run_with(args.split(' ')), ExitCode::SUCCESS);
+    assert!(fs::read(&store).expect("a store") == copies[0].1, "the old store is only read");
+    let server = host(&new).start().await.expect("started");
+    assert!(!put(&server, "a").await && !put(&server, "b").await && put(&server, "c").await);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
 async fn a_stop_releases_the_store_although_the_host_keeps_the_node() {
     let _guard = common::waiting_guard();
     let site = Site::new(1);

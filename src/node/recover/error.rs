@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::types::ClusterId;
+use crate::types::{ClusterId, LogIndex};
 use crate::wal::{Damage, OpenError};
 
 /// Why recovery failed. The message says what to do. The old directory is unchanged, and no new one was created.
@@ -27,6 +27,21 @@ pub enum RecoverError {
     Blank {
         /// The directory.
         directory: String,
+    },
+    /// The directory's snapshot or store is past the wanted entry, or its log ends before it.
+    #[error(
+        "this directory can give the state at entries {}..={}, but not at {index}: {}", .range.0, .range.1,
+        if *index > range.1 {
+            "its log ends earlier. Use the directory of a member that has that entry"
+        } else {
+            "its snapshot or its store is past that entry. Try the directory of another member, or restore a backup"
+        }
+    )]
+    OutOfRange {
+        /// The wanted entry.
+        index: LogIndex,
+        /// The first and the last entry whose state the directory can give.
+        range: (LogIndex, LogIndex),
     },
     /// The state cannot be rebuilt.
     #[error("{0}")]

@@ -113,15 +113,20 @@ impl SurvivingDirectory {
         new: &NewCluster,
     ) -> Result<ReplicaId, RecoverError> {
         self.check(into, new)?;
-        let last = self.plan.last;
         let origin = Origin {
             state,
-            last: start_above(LogId::new(self.plan.term.max(last.term), last.index), SystemTime::now()),
+            last: start_above(self.highest(), SystemTime::now()),
             time_us: self.time_us,
-            feature_level: self.configuration.feature_level,
+            feature_level: self.versions.pack(),
             member: self.member().cloned().unwrap_or_default(),
         };
         origin.make(into, new, &mut |_| Ok(()))
+    }
+
+    /// The highest term and index in the directory. Clients may have seen them, even if their entries are undone.
+    pub(super) fn highest(&self) -> LogId {
+        let plan = &self.plan;
+        LogId::new(plan.term.max(plan.last.term), plan.last.index.max(plan.log_last.index))
     }
 }
 

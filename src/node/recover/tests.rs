@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::new_cluster::start_above;
 use super::{NewCluster, RecoverError, SavedState, Survivor, seed};
 use crate::core::{Configuration, MemberInfo};
+use crate::node::{InSession, ProposeOptions};
 use crate::quic::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
@@ -68,6 +69,10 @@ impl Place {
 
 fn survivor(dir: &Path) -> Result<Survivor<RouterStateMachine>, RecoverError> {
     Survivor::read(dir, RouterStateMachine::new())
+}
+
+fn until(dir: &Path, index: LogIndex) -> Result<Survivor<RouterStateMachine>, RecoverError> {
+    Survivor::read_until(dir, RouterStateMachine::new(), index)
 }
 
 /// The wall clock as a term and an index.
@@ -141,6 +146,54 @@ async fn a_recovery_keeps_the_state_and_leaves_the_old_directory_unchanged() {
         assert!(node.applied_index() > made.start.index);
         node.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn a_recovery_until_an_entry_has_the_state_and_the_sessions_of_that_entry() {
+    let place = Place::new();
+    let old = place.path("old");
+    let credentials = place.certs.credentials(1).expect("credentials");
+    let node = builder().start(RouterStateMachine::new(), Cluster::single(&old, credentials)).await.expect("starts");
+    node.wait_until_leading().await.expect("it leads");
+    let snapshot = node.take_snapshot(Duration::from_secs(30)).await.expect("taken").index;
+
+    let options = ProposeOptions::default;
+    let register = |name: &str| RouterCommand::register_service(name, "transform", "10.0.1.5:8081");
+    let session = node.open_session(options()).await.expect("opened");
+    let at = |seq| InSession { session, seq, floor: 1 };
+    let mut states = vec![node.digest().await];
+    for (command, seq) in [register("a"), register("b"), RouterCommand::deregister_service("a")].into_iter().zip(1..) {
+        node.propose_in(at(seq), command, options()).await.expect("applied");
+        states.push(node.digest().await);
+    }
+    node.close_session(session, options()).await.expect("closed");
+    states.push(node.digest().await);
+    node.shutdown().await;
+
+    let before = bytes(&old);
+    let end = survivor(&old).expect("whole").plan().last.index;
+    for ((index, digest), commands) in states.iter().zip([3, 2, 1, 0, 0]) {
+        let plan = until(&old, *index).expect("in the range").plan().clone();
+        assert_eq!((plan.last.index, plan.digest, plan.range), (*index, *digest, (snapshot, end)));
+        assert_eq!((plan.undone(), plan.undone_commands), ((*index < end).then_some((index + 1, end)), commands));
+        assert_eq!(plan.superseded(), None);
+    }
+    for (index, why) in [(0, "snapshot"), (snapshot - 1, "snapshot"), (end + 1, "log ends")] {
+        let said = until(&old, index).expect_err("outside the range").to_string();
+        assert!(said.contains(&format!("{snapshot}..={end}")) && said.contains(why), "{said}");
+    }
+
+    let certs = certificates();
+    let found = until(&old, states[1].0).expect("in the range");
+    found.found(place.path("new"), &NewCluster::new(certs.ca.cluster(), 1)).expect("recovered");
+    assert!(bytes(&old) == before, "the old directory is changed");
+
+    // The session is open again, and has used only its first number.
+    let node = place.start("new", &certs).await;
+    node.propose_in(at(1), register("repeated"), options()).await.expect("answered");
+    node.propose_in(at(2), register("c"), options()).await.expect("applied");
+    assert_eq!(Vec::from_iter(node.state().await.services.keys().map(|name| name.to_string())), ["a", "c"]);
+    node.shutdown().await;
 }
 
 #[tokio::test]
@@ -309,6 +362,43 @@ fn skips_are_kept_and_uncertain_entries_are_listed() {
 }
 
 #[test]
+fn an_entry_that_cannot_be_applied_is_undone_and_a_later_skip_counts() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (stopped, skipped) = (dir.path().join("stopped"), dir.path().join("skipped"));
+    by_hand(&stopped, &poisoned(), None);
+    assert!(refusal(&stopped).contains("this directory has entries 1..=2"), "{}", refusal(&stopped));
+    let plan = until(&stopped, 2).expect("entry 3 is left out").plan().clone();
+    assert_eq!((plan.uncertain(), plan.undone()), (Some((1, 2)), Some((3, 3))));
+
+    let mut entries = poisoned();
+    entries.push(entry(EntryKind::Configuration, members(&[3])));
+    by_hand(&skipped, &entries, None);
+    assert_eq!(until(&skipped, 3).expect("entry 3 is skipped").plan().skipped, [3]);
+    assert!(until(&skipped, 2).expect("whole").plan().skipped.is_empty());
+}
+
+#[test]
+fn an_undone_upgrade_leaves_the_older_versions_but_the_newest_addresses_and_indexes() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+    let configuration = |level, address: &str| {
+        let mut configuration = Configuration::decode(&members(&[])).expect("valid");
+        configuration.feature_level = level;
+        configuration.incoming[0].peer_address = address.to_owned();
+        entry(EntryKind::Configuration, configuration.encode())
+    };
+    by_hand(&old, &[configuration(1, "a:1"), configuration(2, "a:1"), configuration(99, "b:1")], None);
+    assert!(refusal(&old).contains("feature level 99"), "{}", refusal(&old));
+    assert_eq!(until(&old, 1).expect("whole").directory.versions.level, 1);
+
+    let found = until(&old, 2).expect("this release has that level");
+    assert_eq!(found.directory.highest(), LogId::new(1, 3));
+    found.found(&new, &NewCluster::new(ClusterId([2; 16]), 7)).expect("recovered");
+    let again = survivor(&new).expect("whole").directory;
+    assert_eq!((again.versions.level, &*again.plan.members.1[0].peer_address), (2, "b:1"));
+}
+
+#[test]
 fn a_newer_snapshot_counts_more_than_the_log() {
     let dir = tempfile::tempdir().expect("a folder");
     let none = || entry(EntryKind::Noop, Vec::new());
@@ -328,6 +418,7 @@ fn a_newer_snapshot_counts_more_than_the_log() {
         assert_eq!((plan.snapshot, plan.last), (Some(last), end));
         assert_eq!(plan.committed, last.index);
         assert_eq!(plan.superseded(), superseded);
+        assert_eq!((plan.range, plan.undone()), ((last.index, end.index), None));
     }
 }
 

@@ -14,16 +14,14 @@ use crate::server::failure::Failure;
 use crate::server::host::Host;
 use crate::types::LogId;
 
-const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes to recover: ";
-
-/// Create a new cluster from one data directory after the majority of the old cluster is lost for good.
+/// Create a new cluster from one data directory, after a majority is lost for good or to undo a command.
 ///
-/// THIS CAN LOSE ACKNOWLEDGED COMMANDS. Use it only if a majority of the members can never return: commands that they
-/// acknowledged and that this directory lacks are lost, and commands in its log that were never committed become part
-/// of the state, even if their clients were told that they failed. If several directories are left, use the one whose
-/// last entry has the highest term and, among those, the highest index: see --dry-run.
+/// THIS CAN LOSE ACKNOWLEDGED COMMANDS. Commands that this directory lacks are lost, as are all after --until. Commands
+/// in its log that were never committed become part of the state, even if their clients were told that they failed.
+/// After a lost majority, use the directory whose last entry has the highest term and, among those, the highest index:
+/// see --dry-run.
 ///
-/// The old directory is only read, under its lock. NEWDIR gets the state of the last entry as the first member of
+/// The old directory is only read, under its lock. NEWDIR gets the state as the first member of
 /// another cluster, which needs a new name or new certificates, so that members of the old cluster cannot connect to
 /// it. Other nodes join it with empty directories (`members add`).
 #[derive(Debug, Args)]
@@ -66,6 +64,10 @@ pub(crate) struct RecoverArgs {
     #[arg(long, value_name = "URL")]
     client_endpoint: Option<String>,
 
+    /// Keep the state at this entry, and undo all later ones; `wal dump` shows the entries, and --dry-run the range
+    #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
+    until: Option<u64>,
+
     /// Only show what the directory contains and what would be done
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -80,7 +82,7 @@ pub(crate) struct RecoverArgs {
 
 pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
-    let read = SurvivingDirectory::read(&args.dir, copy);
+    let read = SurvivingDirectory::read(&args.dir, args.until, copy);
     let (survivor, mut replica) = read.map_err(|error| match error {
         // A directory does not name its state machine, so another one shows only as an unreadable state.
         RecoverError::State(why) if host.router.is_some() => Failure::new(format!(
@@ -103,13 +105,17 @@ pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         say!("new    {}, node {} of the new cluster {}", into.display(), new.node, new.cluster);
     }
 
-    let versions = survivor.versions();
+    let versions = survivor.versions;
     let Some((into, new)) = target.filter(|_| !args.dry_run) else {
         print_needed_settings(versions);
         say!("Nothing was changed.");
         return Ok(());
     };
-    if !args.yes && !output::confirm(QUESTION)? {
+    let question = match args.until {
+        Some(index) => format!("Are all commands after entry {index} to be lost? Type yes to recover: "),
+        None => "Is a majority of the old cluster lost for good? Type yes to recover: ".to_owned(),
+    };
+    if !args.yes && !output::confirm(&question)? {
         return Err(Failure::new("not recovered; nothing was changed"));
     }
 
@@ -168,9 +174,12 @@ fn plan(plan: &RecoveryPlan) -> Value {
         "committed_at_least": plan.committed,
         "members_index": index,
         "members": members.collect::<Vec<_>>(),
+        "range": plan.range,
         "kept": entry(plan.last),
         "digest": format!("{:032x}", plan.digest),
         "not_known_to_be_committed": plan.uncertain(),
+        "undone": plan.undone(),
+        "undone_commands": plan.undone_commands,
         "superseded": plan.superseded(),
         "skipped": plan.skipped,
         "repaired": plan.repaired,
@@ -208,6 +217,7 @@ fn print_plan(plan: &RecoveryPlan) {
     if let Some(snapshot) = plan.snapshot {
         say!("  snapshot    {snapshot}");
     }
+    say!("  range       --until can be {}..={}", plan.range.0, plan.range.1);
     say!("  members     by entry {index}");
     for member in members {
         let address = &member.peer_address;
@@ -222,6 +232,9 @@ fn print_plan(plan: &RecoveryPlan) {
 /// Prints what may be lost or applied without being committed.
 fn print_doubts(plan: &RecoveryPlan) {
     say!("lost   EVERY COMMAND AFTER ENTRY {} THAT OTHERS ACKNOWLEDGED; their number is unknown", plan.last.index);
+    if let Some((first, last)) = plan.undone() {
+        say!("       this log has entries {first}..={last}, with {} of those commands", count(plan.undone_commands));
+    }
     if plan.repaired {
         say!("       and, since this log was damaged and repaired, commands that it had acknowledged itself");
     }
