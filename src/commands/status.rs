@@ -119,6 +119,11 @@ async fn relay(client: &Client, members: &mut [MemberStatus]) {
     }
 }
 
+/// The version of a node's program, in the form of `--version`.
+pub(crate) fn version(release: &str, of_host: Option<&String>) -> String {
+    of_host.map_or_else(|| release.to_owned(), |of_host| format!("{of_host} (conveyor-raft {release})"))
+}
+
 /// Why a leader cannot send its log to a member, if it has no connection.
 pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String> {
     // Of two incarnations the new one is the last.
@@ -185,7 +190,7 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
         digest => say!("  digest      {}", output::digest(digest)),
     }
 
-    say!("  version     {}", status.version);
+    say!("  version     {}", version(&status.version, status.host_version.as_ref()));
     if let Some(upgrade) = &status.upgrade {
         say!("  in use      {}", in_use(upgrade));
         if let Some(pending) = &upgrade.pending {

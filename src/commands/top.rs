@@ -149,6 +149,7 @@ struct Row {
     node: u64,
     role: String,
     version: Option<String>,
+    host_version: Option<String>,
     term: u64,
     last_index: u64,
     commit_index: u64,
@@ -330,7 +331,8 @@ fn table(rows: &[Row], wide: bool) -> String {
 fn versions(rows: &[Row]) -> String {
     let mut nodes = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
-        if let Some(version) = &row.version {
+        if let Some(release) = &row.version {
+            let version = crate::commands::status::version(release, row.host_version.as_ref());
             let node = format!("node {}", row.node);
             nodes.entry(version).or_default().push(node);
         }
@@ -387,6 +389,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         node: status.node_id,
         role: status.role().word().to_owned(),
         version: Some(status.version.clone()),
+        host_version: status.host_version.clone(),
         term: status.term,
         last_index: status.last_index,
         commit_index: status.commit_index,

@@ -183,7 +183,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             network,
             apply,
             snapshot_jobs,
-            metrics: DriverMetrics::new(context.labels()),
+            metrics: DriverMetrics::new(context.labels(), context.options.host_version.as_deref()),
             context,
             local_facts,
             outputs: VecDeque::new(),

@@ -27,6 +27,7 @@ pub(crate) struct NodeOptions {
     pub(crate) network_threads: Option<usize>,
     pub(crate) start_above_term: Option<Term>,
     pub(crate) budgets: Budgets,
+    pub(crate) host_version: Option<String>,
     /// How far a test had advanced the log time of its cluster when this node started.
     #[cfg(feature = "testing")]
     pub(crate) advanced_us: u64,

@@ -1295,6 +1295,9 @@ pub struct StatusResponse {
     pub upgrade: ::core::option::Option<UpgradeStatus>,
     #[prost(string, optional, tag = "29")]
     pub copy_progress: ::core::option::Option<::prost::alloc::string::String>,
+    /// The version of the program that embeds the node, if it names one.
+    #[prost(string, optional, tag = "60")]
+    pub host_version: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for StatusResponse {
     const NAME: &'static str = "StatusResponse";

@@ -345,6 +345,12 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
+    /// Names the version of your program, as [`NodeBuilder::host_version`] does. `all_commands` calls this.
+    pub fn host_version(mut self, version: impl Into<String>) -> Self {
+        self.host.version = Some(version.into());
+        self
+    }
+
     /// Has `/metrics` show the text of your own Prometheus recorder. Without this, [`run`](Self::run) installs a
     /// recorder, while after [`start`](Self::start) only `/live` and `/ready` are served. The alerts need a recorder
     /// that has the [`histogram_buckets`](crate::histogram_buckets).

@@ -97,7 +97,7 @@ impl Server<Untyped> {
         }
 
         let span = cluster_span(cluster);
-        span.in_scope(|| log_start(node, &config.node.data_dir));
+        span.in_scope(|| log_start(node, host.version.as_deref(), &config.node.data_dir));
         for setting in config.overrides.iter().chain(&config.without_effect(origins)) {
             tracing::warn!(parent: &span, "{setting}");
         }

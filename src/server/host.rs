@@ -42,6 +42,7 @@ pub(crate) struct Host {
     pub(super) is_isolated: bool,
     pub(super) sections: Vec<Section>,
     pub(super) label: Option<String>,
+    pub(super) version: Option<String>,
     pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,
     /// Replaces the few commands that every host has.
     pub(crate) all_commands: Option<Box<CommandLine>>,
@@ -69,6 +70,7 @@ impl Host {
             is_isolated: false,
             sections: Vec::new(),
             label: None,
+            version: None,
             render: None,
             all_commands: None,
         }

@@ -99,6 +99,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
         tracing::warn!("followers cannot tell clients the address of this node: set [edge] advertise");
     }
 
+    let node = NodeOptions { host_version: host.version.clone(), ..node };
     let changes = host.node_options.iter();
     let mut node = changes.fold(NodeBuilder { options: node }, |builder, change| change(builder)).options;
     // After the host's changes, which may replace all options of the log.

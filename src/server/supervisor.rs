@@ -107,7 +107,7 @@ impl Supervisor {
                     tracing::info!("restarting without the entry that the cluster skips")
                 }
             }
-            log_start(node.id(), &self.config.node.data_dir);
+            log_start(node.id(), self.host.version.as_deref(), &self.config.node.data_dir);
         }
     }
 

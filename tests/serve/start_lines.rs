@@ -3,9 +3,12 @@
 use std::process::Command;
 use std::time::Duration;
 
+use conveyor_raft::server::ServerBuilder;
+
 use crate::common;
-use crate::common::processes::{Site, host};
+use crate::common::processes::{Site, host, run, stdout};
 use crate::common::wait::eventually;
+use crate::support::metrics::{get, scraped, until};
 use crate::support::volumes::commit;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,4 +71,34 @@ async fn a_variable_that_overrides_the_file_is_warned_of_after_the_first_line() 
     let log = since_last_start(&site);
     let second = log.lines().nth(1).expect("two lines");
     assert!(second.contains("WARN") && second.contains("the variable DATA_DIR overrides"), "{log}");
+}
+
+/// The test is also the host, if it has arguments after `--`.
+#[test]
+fn a_host_shows_its_own_version_in_its_log_its_status_and_its_metrics() {
+    let args: Vec<_> = std::env::args().skip_while(|arg| arg != "--").skip(1).collect();
+    if !args.is_empty() {
+        ServerBuilder::router().all_commands("7.8.9").run_with(args);
+        return;
+    }
+    let _guard = common::waiting_guard();
+    let site = Site::new(1);
+    let port = scraped(&site, 1);
+    let mut serve = Command::new(std::env::current_exe().expect("this program"));
+    serve.args(["--exact", std::thread::current().name().expect("a test"), "--nocapture", "--", "serve", "--config"]);
+    let _node = site.spawn(serve.arg(site.config(1)), 1);
+
+    let (endpoint, certs) = (site.endpoint(1), site.path("certs"));
+    let who = ["-e", &endpoint, "--certs", certs.to_str().expect("UTF-8"), "--timeout", "30"];
+    until("it is ready", || run(&[&["health"], &who[..]].concat()).status.success().then_some(()));
+    let version = format!("7.8.9 (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
+    for command in [&["status"][..], &["top", "--once"], &["members", "list"]] {
+        let output = run(&[command, &who].concat());
+        assert!(stdout(&output).contains(&version), "{output:?}");
+    }
+
+    let (_, metrics) = until("metrics", || get(port, "GET /metrics"));
+    assert!(metrics.lines().any(|line| line.contains("build_info{") && line.contains("host_version=\"7.8.9\"")));
+    let first = until("the first line", || site.log(1).lines().find(|line| line.contains(STARTS)).map(str::to_owned));
+    assert!(first.contains(" host_version=7.8.9 "), "{first}");
 }

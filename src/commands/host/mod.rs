@@ -18,7 +18,7 @@ use crate::state_machine::StateMachine;
 impl<S: StateMachine> ServerBuilder<S> {
     /// Gives [`run`](Self::run) and [`run_with`](Self::run_with) every command of `conveyor-raft` that is not
     /// Conveyor's, so that one program runs, calls and operates your service. It needs the feature `commands`.
-    /// `--version` prints `version`, and that of this library.
+    /// `--version` and the [nodes](Self::host_version) show `version`, and that of this library.
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
@@ -45,6 +45,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// With `run_with`, `dev` starts the nodes with the process's arguments that precede the given ones. It refuses
     /// to run if the given arguments are not the last ones of the process.
     pub fn all_commands(mut self, version: &str) -> Self {
+        self = self.host_version(version);
         let version = format!("{version} (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
         let machine = match self.host.is_router() {
             true => Machine::Router,

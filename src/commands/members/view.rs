@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use crate::commands::client::Client;
 use crate::commands::output::{self, say};
 use crate::commands::split;
+use crate::commands::status::version;
 use crate::proto::member_status::Answer;
 use crate::proto::{Configuration, Member, MembershipResponse, StatusResponse};
 use crate::server::failure::Failure;
@@ -77,14 +78,19 @@ fn is_listed(view: &MembershipResponse, member: &Member) -> bool {
     members.chain(&view.waiting).any(|one| (one.node_id, &one.incarnation) == (member.node_id, &member.incarnation))
 }
 
-/// The releases of the members, by node id.
-type Releases = BTreeMap<u64, String>;
+/// The versions of the members, by node id.
+#[derive(Default, Serialize)]
+struct Releases {
+    versions: BTreeMap<u64, String>,
+    host_versions: BTreeMap<u64, String>,
+}
 
 #[derive(Serialize)]
 struct Shown<'a> {
     #[serde(flatten)]
     view: &'a MembershipResponse,
-    versions: &'a Releases,
+    #[serde(flatten)]
+    releases: &'a Releases,
 }
 
 /// Has the node at `endpoint` ask the members for their status. Those that do not answer are left out.
@@ -103,13 +109,14 @@ async fn releases(client: &Client) -> Releases {
     for endpoint in client.endpoints() {
         asking.spawn(statuses(client.clone(), endpoint.clone()));
     }
-    let mut releases = Releases::new();
+    let mut releases = Releases::default();
     // A node that is cut off, or waits to be added, knows only its own.
-    while releases.len() < 2
+    while releases.versions.len() < 2
         && let Some(answer) = asking.join_next().await
     {
         for status in answer.ok().flatten().unwrap_or_default() {
-            releases.insert(status.node_id, status.version.clone());
+            releases.versions.insert(status.node_id, status.version);
+            releases.host_versions.extend(status.host_version.map(|version| (status.node_id, version)));
         }
     }
     releases
@@ -120,7 +127,7 @@ pub(super) async fn show(client: &Client) -> Result<(), Failure> {
     let releases = releases(client).await;
 
     if client.json {
-        let shown = Shown { view: &view, versions: &releases };
+        let shown = Shown { view: &view, releases: &releases };
         say!("{}", output::json(&shown)?);
         return Ok(());
     }
@@ -145,7 +152,9 @@ fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases
     say!("members at index {}, {state}", current.index);
     for member in &current.members {
         let leads = if member.node_id == view.leader_id { "leads" } else { "" };
-        print_member(member, releases.get(&member.node_id), leads);
+        let of_host = releases.host_versions.get(&member.node_id);
+        let release = releases.versions.get(&member.node_id).map(|release| version(release, of_host));
+        print_member(member, release, leads);
     }
     let removed: Vec<_> = current.old_voters.iter().map(|old| old.node_id.to_string()).collect();
     if !removed.is_empty() {
@@ -157,7 +166,7 @@ fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases
     }
 }
 
-fn print_member(member: &Member, release: Option<&String>, note: &str) {
+fn print_member(member: &Member, release: Option<String>, note: &str) {
     let release = release.map_or_else(String::new, |release| format!("version {release} "));
     let standing = match member.replaces {
         0 => member.standing().word().to_owned(),

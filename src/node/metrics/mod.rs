@@ -134,10 +134,11 @@ pub(crate) struct DriverMetrics {
 }
 
 impl DriverMetrics {
-    pub(crate) fn new(node: NodeLabels) -> Self {
-        describe_gauge!(BUILD_NAME, "always 1; the label version names the release");
-        let version = [("version", env!("CARGO_PKG_VERSION"))];
-        gauge!(BUILD_NAME, &node.with(&version)).set(1.0);
+    pub(crate) fn new(node: NodeLabels, host_version: Option<&str>) -> Self {
+        describe_gauge!(BUILD_NAME, "always 1; the label version names the release, and host_version the host's own");
+        let mut versions = vec![("version", env!("CARGO_PKG_VERSION"))];
+        versions.extend(host_version.map(|version| ("host_version", version)));
+        gauge!(BUILD_NAME, &node.with(&versions)).set(1.0);
         Self { disk_room: OnceLock::new(), peers: PeerMetrics::new(node) }
     }
 

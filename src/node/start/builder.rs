@@ -197,6 +197,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Names the version of your program in the node's status, its first log line and the metric `build_info`, so that
+    /// a rollout can be followed. It is only shown, and has nothing to do with [`StateMachine::VERSIONS`].
+    pub fn host_version(mut self, version: impl Into<String>) -> Self {
+        self.options.host_version = Some(version.into());
+        self
+    }
+
     /// Opens the log, binds the peer listener and starts the node.
     ///
     /// Recovery reads the log on another thread, and applies everything that the log proves committed. For a sole

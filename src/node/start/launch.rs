@@ -77,10 +77,11 @@ pub(super) async fn on_disk<N: RaftNetwork>(
     let dir = cluster.data_dir.clone();
     let node = options.raft.node_id;
     let has_store = replica.state().machine.info().on_disk;
+    let host_version = options.host_version.clone();
     let NodeOptions { direct_writes, is_start_logged, .. } = options;
     let open = move |sink, log: &LogOptions| {
         if !is_start_logged {
-            log_start(node, &dir);
+            log_start(node, host_version.as_deref(), &dir);
         }
         let medium = MappedDir::open(&dir, sink, log)?;
         warn_of_foreign_files(node, &dir, has_store);

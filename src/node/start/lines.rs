@@ -7,10 +7,11 @@ use crate::types::NodeId;
 use crate::wal::{LogStorage, Medium};
 
 /// Call it before anything in the directory is opened, which may take long or end the process.
-pub(crate) fn log_start(node: NodeId, data_dir: &Path) {
+pub(crate) fn log_start(node: NodeId, host_version: Option<&str>, data_dir: &Path) {
     let absolute = std::path::absolute(data_dir);
     let data_dir = absolute.as_deref().unwrap_or(data_dir).display();
-    tracing::info!(node, release = %env!("CARGO_PKG_VERSION"), %data_dir, "this node starts");
+    let host_version = host_version.map(tracing::field::display);
+    tracing::info!(node, host_version, release = %env!("CARGO_PKG_VERSION"), %data_dir, "this node starts");
 }
 
 /// Says how the last process has left the log. Call it before the entries are replayed.

@@ -23,6 +23,7 @@ impl NodeContext {
         StatusResponse {
             digest: state.map_or_else(String::new, |state| format!("{:032x}", state.digest)),
             upgrade: Some(self.published().upgrade()),
+            host_version: self.options.host_version.clone(),
             ..encode(status)
         }
     }
@@ -131,6 +132,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
         },
         feature_level: status.feature_level,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        host_version: None,
         digest: String::new(),
         upgrade: None,
         copy_progress: status.copy_progress,

@@ -33,7 +33,7 @@ fn each_published_value_has_its_own_metric_and_field() {
 
     let budgets = Budgets { queued: 8, uncommitted_bytes: 9, ..Budgets::default() };
     context.metrics.show(&published, &budgets, (70, 60));
-    DriverMetrics::new(context.labels()).show_disk(DiskRoom { free: 11, size: 12 });
+    DriverMetrics::new(context.labels(), None).show_disk(DiskRoom { free: 11, size: 12 });
 
     let gauges = "is_leader 0, leader 2, term 3, last_index 90, durable_index 80, commit_index 70, \
         applied_index 60, apply_lag 10, log_start_index 20, snapshot_index 30, configuration_index 40, \
