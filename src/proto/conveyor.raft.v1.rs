@@ -1261,6 +1261,7 @@ pub struct StatusResponse {
     /// What the operator should do, if the node waits for one.
     #[prost(string, optional, tag = "18")]
     pub advice: ::core::option::Option<::prost::alloc::string::String>,
+    /// What that is about, as variants of conveyor_raft::AdviceKind, such as Removed or Slow. Empty from 0.1.13.
     #[prost(string, repeated, tag = "30")]
     pub advice_kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Why the replica has failed; it must be restarted then.
@@ -1287,12 +1288,12 @@ pub struct StatusResponse {
     /// Connections refused by this node or by a peer since the start.
     #[prost(message, repeated, tag = "26")]
     pub refusals: ::prost::alloc::vec::Vec<ReasonCount>,
-    /// The release that the node runs, such as 0.1.3. Empty from earlier releases.
+    /// The release that the node runs, such as 0.1.3.
     #[prost(string, tag = "27")]
     pub version: ::prost::alloc::string::String,
-    /// Absent from earlier releases.
     #[prost(message, optional, tag = "28")]
     pub upgrade: ::core::option::Option<UpgradeStatus>,
+    /// The progress of the copies of a store that the node is sending, receiving or importing, as text.
     #[prost(string, optional, tag = "29")]
     pub copy_progress: ::core::option::Option<::prost::alloc::string::String>,
     /// The version of the program that embeds the node, if it names one.
@@ -4553,10 +4554,11 @@ impl ::prost::Name for NotLeader {
         "/conveyor.raft.v1.NotLeader".into()
     }
 }
-/// A budget is exhausted (RESOURCE_EXHAUSTED). google.rpc.RetryInfo has the same delay for generic clients.
+/// A limit is reached (RESOURCE_EXHAUSTED). google.rpc.RetryInfo has the same delay for generic clients.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Overloaded {
+    /// The limit, as a variant of conveyor_raft::Limit, such as Queue, Disk or Sessions. 0.1.13 sends a phrase.
     #[prost(string, tag = "1")]
     pub budget: ::prost::alloc::string::String,
     /// Milliseconds to wait before a retry.
@@ -9918,7 +9920,7 @@ pub struct MachineProposeResponse {
     /// What StateMachine::encode_response returns; absent if the machine encodes no responses.
     #[prost(bytes = "vec", optional, tag = "1")]
     pub response: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
-    /// The command's index in the log, for ReadOptions.at_least_index. 0 from a node of an earlier release.
+    /// The command's index in the log, for ReadOptions.at_least_index.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
@@ -10354,9 +10356,6 @@ pub mod machine_commands_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Commands that are applied exactly once, or that state the version they need. All calls need the role writer.
-    ///
-    /// A node of a release before 0.1.4 answers UNIMPLEMENTED and does nothing. Ask another node then, with forward set.
-    /// Never fall back to Machine.Propose for a command whose outcome is unknown, because that would apply it again.
     #[derive(Debug, Clone)]
     pub struct MachineCommandsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10592,9 +10591,6 @@ pub mod machine_commands_server {
         >;
     }
     /// Commands that are applied exactly once, or that state the version they need. All calls need the role writer.
-    ///
-    /// A node of a release before 0.1.4 answers UNIMPLEMENTED and does nothing. Ask another node then, with forward set.
-    /// Never fall back to Machine.Propose for a command whose outcome is unknown, because that would apply it again.
     #[derive(Debug)]
     pub struct MachineCommandsServer<T> {
         inner: Arc<T>,
@@ -10919,7 +10915,7 @@ pub struct SubmitItems {
     pub items: ::prost::alloc::vec::Vec<SubmitItem>,
     /// The ids of items in this or an earlier message whose callers have given up. One that the node has not started
     /// fails with CANCELLED and the detail NotAppended, so it refuses its successors unless it is unordered. The others
-    /// go on. Every item still gets one outcome. Release 0.1.7 ignores this field.
+    /// go on. Every item still gets one outcome.
     #[prost(fixed64, repeated, tag = "2")]
     pub cancelled: ::prost::alloc::vec::Vec<u64>,
 }
@@ -10984,7 +10980,7 @@ pub struct ReadItems {
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<ReadItem>,
     /// The ids of items in this or an earlier message whose callers have given up. One that has no outcome yet fails
-    /// with CANCELLED, and is not started. Release 0.1.7 ignores this field.
+    /// with CANCELLED, and is not started.
     #[prost(fixed64, repeated, tag = "2")]
     pub cancelled: ::prost::alloc::vec::Vec<u64>,
 }
@@ -11276,7 +11272,7 @@ pub mod machine_streams_client {
     /// That cancels nothing, and no cancellation can follow it.
     ///
     /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
-    /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.
+    /// The response has the metadata conveyor-raft-founding.
     #[derive(Debug, Clone)]
     pub struct MachineStreamsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -11520,7 +11516,7 @@ pub mod machine_streams_server {
     /// That cancels nothing, and no cancellation can follow it.
     ///
     /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
-    /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.
+    /// The response has the metadata conveyor-raft-founding.
     #[derive(Debug)]
     pub struct MachineStreamsServer<T> {
         inner: Arc<T>,
