@@ -127,11 +127,10 @@ impl Certificates {
         match (&self.session_secret, &self.peers) {
             (Some(path), _) => Secret::load_with(path, self.access).context("[peers] session_secret_file"),
             (None, Some(Source::Secret(secret, _))) => secret.read(self.access),
-            (None, _) => Err(Failure::new(format!(
-                "this program binds sessions to their callers, which needs a secret: create one with `{} certs secret \
+            (None, _) => Err(Failure::new(
+                "this program binds sessions to their callers, which needs a secret: create one with `certs secret \
                  --out FILE`, and give the same file to every node as [peers] session_secret_file",
-                own_command()
-            ))),
+            )),
         }
     }
 
