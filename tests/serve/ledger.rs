@@ -173,7 +173,7 @@ async fn a_stamped_command_is_checked_as_any_other() -> Outcome {
         }
         Ok(())
     });
-    let server = funded(builder, "").await;
+    let server = TestServer::start(builder).await;
     let ann = client(&server, Role::Writer, "ann");
     let node = server.node().await;
 
@@ -254,7 +254,7 @@ async fn a_stranger_cannot_read_use_renew_or_close_a_session() -> Outcome {
     let ann = channel(&server.client_options(Role::Writer, "ann"), 0).await;
     let bob = channel(&server.client_options(Role::Operator, "bob"), 0).await;
     let session = open_session(&ann).await;
-    let index = server.node().await.applied_index();
+    let last = server.node().await.status().last.index;
     let command = charge("shop");
     assert_eq!(submit(&ann, at(session, 1), &command).await, Ok(Ok(())));
 
@@ -262,8 +262,8 @@ async fn a_stranger_cannot_read_use_renew_or_close_a_session() -> Outcome {
     assert!(expired.is_err());
     let is_refused = |status: Status| detail::<SessionRefused>(&status).is_some();
     let mut calls = MachineCommandsClient::new(bob.clone());
-    // The stranger tries the ID that its owner has got, and the session's index in the log.
-    for session in [session, index] {
+    // The stranger tries the ID that its owner has got, and every index of the log.
+    for session in (1..=last).chain([session]) {
         // The first number has a stored response, and the second is the next one.
         for seq in [1, 2] {
             assert_eq!(submit(&bob, at(session, seq), &command).await, expired);
