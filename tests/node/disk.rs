@@ -294,7 +294,7 @@ async fn a_restore_in_the_place_of_a_blank_log_replaces_only_an_empty_store() {
                 let refusal = single(&places, no_hook()).await.expect_err("the store has data");
                 assert!(refusal.to_string().contains("move the store away"), "{refusal}");
             }
-            std::fs::rename(store_of(&dir), places.dir(2).join("away")).expect("moved");
+            std::fs::rename(store_of(&dir), dir.with_extension("away")).expect("moved");
         }
         let node = single(&places, no_hook()).await.expect("starts");
         assert_eq!(pairs(&node).concat().concat(), b"restored");

@@ -72,7 +72,7 @@ fn the_warning_names_a_budget_of_about_a_second_of_the_links() {
         drivers.node_mut(node).link = Some(Link::new(400_000));
     }
     let logged = Logged::at(LevelFilter::INFO);
-    write(&mut drivers, leader, 200, 8);
+    write(&mut drivers, leader, 200, 11);
 
     let line = take(&logged, &[LATE]).pop().expect("a warning");
     let budget = line.split(['`', ' ']).skip_while(|word| *word != "limits.uncommitted_bytes").nth(2);
