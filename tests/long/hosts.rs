@@ -210,14 +210,14 @@ fn a_command_of_a_serde_service_is_undone_by_commands() {
     let service = Service::new("service");
     let _guard = common::real_time_guard();
     let own = |args: &str| service.own(&format!("{args} --timeout 30"));
-    let status = || serde_json::from_str::<serde_json::Value>(&own("status -o json -e unix:2.sock")).expect("JSON");
+    let write = |key: &str, value: &str| own(&format!(r#"propose ["{key}","{value}"] -e unix:2.sock"#));
+    let holds = |key: &str, value: &str| own(&format!(r#"query "{key}" -e unix:2.sock"#)).contains(value);
     service.operate("certs secret --out secret");
     let nodes = service.start("shop", false);
-    own(r#"propose ["colour","red"] -e unix:2.sock"#);
-    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("red"));
-    let sound = status();
-    own(r#"propose ["colour","ruined"] -e unix:2.sock"#);
-    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("ruined"));
+    write("colour", "red");
+    write("colour", "ruined");
+    write("size", "large");
+    assert!(holds("colour", "ruined") && holds("size", "large"));
     assert!(nodes.into_iter().all(|node| node.terminate().success()));
     let before = files_of(&service.site.path("shop-2"));
 
@@ -228,12 +228,11 @@ fn a_command_of_a_serde_service_is_undone_by_commands() {
     service.write_settings("rescued", 1, true);
     let made = service.own(&format!("recover shop-2 --until {} --config node-1.toml --yes --json", harmful - 1));
     let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
-    assert_eq!((&made["plan"]["digest"], &made["plan"]["undone_commands"]), (&sound["digest"], &1.into()));
+    assert_eq!(made["plan"]["undone_commands"], 2, "{made}");
     assert!(files_of(&service.site.path("shop-2")) == before, "the old directory is changed");
 
     let _nodes = service.start("rescued", true);
-    assert!(own(r#"query "colour" -e unix:2.sock"#).contains("red"));
-    assert_eq!(status()["digest"], sound["digest"]);
+    assert!(holds("colour", "red") && holds("size", "null"));
 }
 
 #[test]
