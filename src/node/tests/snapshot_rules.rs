@@ -13,7 +13,7 @@ use crate::node::inbox::Request;
 use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::test_recorder::Figures;
-use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
+use crate::types::{AdviceKind, ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{Crash, Files, SyncPolicy};
 
 const MILLI: Micros = 1_000;
@@ -206,14 +206,16 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
         drivers.run(2 * SECOND + 200 * MILLI, |_| false);
         let failed = |event: &NodeEvent| matches!(event, NodeEvent::SnapshotFailed { .. });
         let heard = drain(&mut events);
-        assert!(heard.len() == 3 && heard.iter().all(failed), "{heard:?}");
+        assert!(matches!(heard[0], NodeEvent::AdviceChanged { kind: AdviceKind::SnapshotFails, text: Some(_) }));
+        assert!(heard.len() == 4 && heard[1..].iter().all(failed), "{heard:?}");
 
         drivers.node_mut(node).writing_fails = false;
         drivers.run(3 * SECOND, |_| false);
         let last = drivers.node(node).applied().id;
         // The state has that snapshot already.
         drivers.request_snapshot(node);
-        assert_eq!(drain(&mut events), [NodeEvent::SnapshotTaken { last }]);
+        let ended = NodeEvent::AdviceChanged { kind: AdviceKind::SnapshotFails, text: None };
+        assert_eq!(drain(&mut events), [ended, NodeEvent::SnapshotTaken { last }]);
     }
 }
 

@@ -152,7 +152,7 @@ fn after_ten_minutes_the_state_machine_stops_at_the_entry_that_never_fits() {
     for (letters, fails_in) in [("abcd?ef", "the command"), ("abcdXef", "the commit")] {
         let mut node = Fixture::new(|_, text| full_if(text.contains('X')));
         let why = node.apply(letters).expect_err("it gives up").to_string();
-        assert!(why.contains("not passed: the disk is full"), "{why}");
+        assert!(why.contains("temporary error: the disk is full"), "{why}");
         assert_eq!(node.context.stopped_at(), Some(5), "{fails_in}");
         assert_eq!(node.text(), "abcd");
         assert!((500..620).contains(&node.attempts.load(SeqCst)));
