@@ -43,9 +43,9 @@ pub use restore::{RestoreError, Waiting, restored_directory};
 pub(crate) use store::newest_of;
 #[doc(hidden)]
 pub use store::{BackupReader, BackupStore};
+pub use take_up::install_restored;
 #[cfg(feature = "server")]
 pub(crate) use take_up::replace_blank;
-pub use take_up::take_up;
 #[doc(hidden)]
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]

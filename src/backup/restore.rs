@@ -2,7 +2,8 @@
 //!
 //! [`Verified::found`] creates the data directory of its first member. A node that waits with an empty directory
 //! (`join = true`) can become that member too: its new directory is made complete at [`restored_directory`], and
-//! [`take_up`](super::take_up) puts it in place before the next start. After a crash the node is either blank or complete.
+//! [`install_restored`](super::install_restored) puts it in place before the next start. After a crash the node is
+//! either blank or complete.
 
 use std::fs;
 use std::io;
@@ -96,9 +97,9 @@ impl<S: StateMachine> Verified<S> {
     /// Creates `into`, the data directory of a new cluster with one member. It may exist already as an empty mount
     /// point, or as a symbolic link to an empty directory.
     ///
-    /// In those two cases the new directory waits within `into`. **Call [`take_up`](super::take_up) after this and
-    /// before you start the node or open its store.** That call does nothing in other cases, so make it before every
-    /// start. A node of the module `server` does so by itself.
+    /// In those two cases the new directory waits within `into`. **Call [`install_restored`](super::install_restored)
+    /// after this and before you start the node or open its store.** That call does nothing in other cases, so make it
+    /// before every start. A node of the module `server` does so by itself.
     ///
     /// # Errors
     /// Those of [`check`](Self::check), or if the directory cannot be written.

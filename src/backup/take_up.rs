@@ -35,13 +35,13 @@ const BEGUN: &str = "TAKING-UP";
 /// # Errors
 /// If a restored log waits, but is damaged, or `data_dir` is in use or holds a member's log, the remains of a log or a
 /// store without a log. Nothing is changed then. After an error of the file system, the next call continues.
-pub fn take_up<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
+pub fn install_restored<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
     drop(machine);
     replace_blank(data_dir, None)
 }
 
-/// [`take_up`] before there is a state machine, whose store may lie in the directory. If the `owner` of the directory
-/// is known, a restore for any other node is left alone.
+/// [`install_restored`] before there is a state machine, whose store may lie in the directory. If the `owner` of the
+/// directory is known, a restore for any other node is left alone.
 pub(crate) fn replace_blank(data_dir: &Path, owner: Option<LogIdentity>) -> Result<bool, RestoreError> {
     let restored = restored_directory(data_dir);
     let incomplete = aside(&restored);
@@ -169,7 +169,7 @@ fn in_the_way(restored: &Path, obstacle: &Obstacle) -> RestoreError {
     let why = match obstacle {
         Obstacle::Log(file) => format!("{} may be what is left of another log; move its files away", file.display()),
         Obstacle::Store(store) => format!(
-            "it would replace the data in {}; move that away, and do not open the store before `take_up`",
+            "it would replace the data in {}; move that away, and do not open the store before `install_restored`",
             store.display()
         ),
     };

@@ -150,7 +150,7 @@ impl Edge {
     }
 
     /// Waits until a backup has been restored on this blank node, and returns the replica that it becomes. Then shut
-    /// down edge and node, call [`take_up`](crate::backup::take_up), and start them again.
+    /// down edge and node, call [`install_restored`](crate::backup::install_restored), and start them again.
     pub async fn restored(&self) -> ReplicaId {
         if let Some(mut restored) = self.restored.clone()
             && let Ok(me) = restored.wait_for(Option::is_some).await

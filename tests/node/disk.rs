@@ -262,7 +262,7 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
 #[tokio::test]
 #[cfg(feature = "backup")]
 async fn a_restore_in_the_place_of_a_blank_log_replaces_only_an_empty_store() {
-    use conveyor_raft::backup::take_up;
+    use conveyor_raft::backup::install_restored;
 
     let _guard = common::waiting_guard();
     let context = ApplyContext { index: 1, term: 1, time_us: 0 };
@@ -287,7 +287,7 @@ async fn a_restore_in_the_place_of_a_blank_log_replaces_only_an_empty_store() {
             SavedState { machine, cluster: Default::default(), last: LogId::new(1, 1), time_us: 0, feature_level: 1 };
         let new = NewCluster::new(places.certs.ca.cluster(), 1);
         saved.found(dir.with_added_extension("restored"), &new).expect("founded");
-        assert!(take_up(&dir, filled(&places.dir(3), "scratch")).expect("taken up"));
+        assert!(install_restored(&dir, filled(&places.dir(3), "scratch")).expect("taken up"));
 
         if has_data {
             for _ in 0..2 {

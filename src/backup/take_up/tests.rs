@@ -63,14 +63,14 @@ impl Place {
         fs::read(self.data.join(name)).is_ok_and(|text| text == name.as_bytes())
     }
 
-    fn take_up(&self) -> Result<bool, RestoreError> {
+    fn install_restored(&self) -> Result<bool, RestoreError> {
         replace_blank(&self.data, Some(LogIdentity { cluster: self.certs.ca.cluster(), node: 1 }))
     }
 
     /// The answer of a call that must change nothing.
     fn without_change(&self) -> Result<bool, String> {
         let before = files(self.dir.path());
-        let answer = self.take_up().map_err(|error| error.to_string());
+        let answer = self.install_restored().map_err(|error| error.to_string());
         assert_eq!(files(self.dir.path()), before, "{answer:?}");
         answer
     }
@@ -144,7 +144,7 @@ fn a_restore_is_taken_up_if_the_data_directory_is_gone() {
     let place = Place::new(false);
     let me = place.restore(&place.restored);
     fs::rename(&place.data, place.dir.path().join("data.blank")).expect("renamed");
-    assert!(place.take_up().expect("taken up") && place.dir.path().join("data.blank").exists());
+    assert!(place.install_restored().expect("taken up") && place.dir.path().join("data.blank").exists());
     assert_eq!(read_log(&place.data).expect("whole").incarnation, me.incarnation);
     assert_eq!(place.without_change(), Ok(false));
 }
@@ -176,7 +176,7 @@ fn a_restore_waits_while_it_would_destroy_data_or_is_not_whole() {
         refused_for("move them back");
         fs::rename(&here, &there).expect("moved");
 
-        assert!(place.take_up().expect("nothing is in the way"));
+        assert!(place.install_restored().expect("nothing is in the way"));
     }
 }
 
@@ -187,7 +187,7 @@ async fn the_directory_of_another_node_is_left_alone() {
         place.restore(&dir);
         let rehearsal = place.start(&dir).await;
         rehearsal.wait_until_leading().await.expect("it leads");
-        assert!(!place.take_up().expect("it is running") && dir.join(META_FILE).exists());
+        assert!(!place.install_restored().expect("it is running") && dir.join(META_FILE).exists());
         rehearsal.shutdown().await;
         assert_eq!(place.without_change(), Ok(false));
 
@@ -216,9 +216,9 @@ async fn a_member_and_a_running_node_keep_their_logs() {
         let place = Place::new(is_link);
         place.restore(&place.restored);
         let blank = place.start(&place.data).await;
-        assert!(place.take_up().expect_err("it runs").to_string().contains("in use"));
+        assert!(place.install_restored().expect_err("it runs").to_string().contains("in use"));
         blank.shutdown().await;
-        assert!(place.take_up().expect("it has stopped"));
+        assert!(place.install_restored().expect("it has stopped"));
 
         place.restore(&place.restored);
         match place.without_change() {

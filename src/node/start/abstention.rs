@@ -42,7 +42,8 @@ pub(super) fn reason(
     if let Some(restored) = waiting_restore(&cluster.data_dir) {
         let why = format!(
             "this node founds no cluster, because its data directory is empty and {} holds a restored one. A \
-             program without a settings file must call `backup::take_up` before the start. Otherwise that restore is \
+             program without a settings file must call `backup::install_restored` before the start. Otherwise that \
+             restore is \
              for another node, cluster name or place: correct the settings, or move it away",
             restored.display()
         );
@@ -153,7 +154,7 @@ mod tests {
             seed(RouterStateMachine::new(), &seeded).expect("seeded");
 
             let why = start(founder.clone()).await.map(drop).expect_err("refused").to_string();
-            assert!(why.contains("take_up"), "{why}");
+            assert!(why.contains("install_restored"), "{why}");
             let joining = Cluster::joining(&founder.data_dir, credentials(), founder.listen, []);
             start(joining).await.expect("it may still be added").shutdown().await;
 
