@@ -63,7 +63,7 @@ pub(crate) struct ClientArgs {
     certs: Option<PathBuf>,
 
     /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key, crl, and the flags for
-    /// a company's certificates, as in company_ca. Paths are relative to the file
+    /// a company's certificates, as in company_ca. Paths are relative to the file, except in unix: endpoints
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 

@@ -8,8 +8,8 @@
 //!
 //! # Where things are
 //! * The handle: `transport`, with its `options`, `limits`, shared `state`, `threads` and `tasks`.
-//! * Connecting: `dial` with `backoff` and `names`, and `accept`. `registration` lists live connections, and `refusals`
-//!   says why others ended. `copies` keeps out the copies of a member's directory.
+//! * Connecting: `dial` with `dial_failures` and `names`, and `accept`. `registration` lists live connections, and
+//!   `refusals` says why others ended. `copies` keeps out the copies of a member's directory.
 //! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and
 //!   `congestion` adapt quinn.
 //! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them. `company`

@@ -59,6 +59,7 @@ const DIGEST_BITS: u32 = 112;
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place. A command that
 /// would change in this way is refused.
+/// Within `untagged`, a unit struct such as `PhantomData` cannot be read, so mark it `#[serde(skip)]`.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///
