@@ -7,10 +7,6 @@ use super::events::NodeEvent;
 use super::status::{CONTESTED_ADVICE, PublishedStatus, Stale};
 use crate::types::AdviceKind;
 
-/// The advice of a node that may have received the log from a leader whose successor dropped the addition.
-const STRANDED: &str = "this node has no vote and hears no leader: if the voters do not list it, it has been removed \
-                        or was never added, and it needs an empty data directory to be added";
-
 impl NodeContext {
     /// Shows the advice of this kind in the status, or ends it. This is the only writer, and sends each change.
     pub(super) fn advise(&self, kind: AdviceKind, text: impl Into<Option<String>>) {
@@ -56,7 +52,7 @@ impl NodeContext {
             (AdviceKind::Settings, mistakes.unwrap_or_default()),
             (AdviceKind::MissingPeers, Vec::from_iter(self.missing_peers(&published))),
             (AdviceKind::Contested, self.contested_members(&published)),
-            (AdviceKind::Stranded, Vec::from_iter(self.may_be_stranded(&published).then(|| STRANDED.to_owned()))),
+            (AdviceKind::Stranded, Vec::from_iter(self.stranded(&published))),
         ];
         drop(published);
 
@@ -65,12 +61,13 @@ impl NodeContext {
         }
     }
 
-    /// Whether this node may be no member without knowing it. A voter would learn that when it campaigns.
-    fn may_be_stranded(&self, published: &PublishedStatus) -> bool {
-        let members = published.configuration.as_ref();
-        members.is_some_and(|members| !members.is_voter(self.me))
-            && *self.stale.borrow() == Some(Stale::NoLeader)
-            && !published.advice.contains_key(&AdviceKind::Removed)
+    /// A sentence for a node whose addition a later leader may have dropped. A voter would learn that by campaigning.
+    fn stranded(&self, published: &PublishedStatus) -> Option<String> {
+        let text = "this node has no vote and hears no leader: if the voters do not list it, it has been removed or \
+                    was never added, and it needs an empty data directory to be added";
+        let has_no_vote = !published.configuration.as_ref()?.is_voter(self.me);
+        let is_removed = published.advice.contains_key(&AdviceKind::Removed);
+        (has_no_vote && *self.stale.borrow() == Some(Stale::NoLeader) && !is_removed).then(|| text.to_owned())
     }
 
     /// A sentence about the peers that a blank node lacks.

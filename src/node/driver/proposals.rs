@@ -128,10 +128,8 @@ impl Proposals {
     }
 
     pub(super) fn queue(&mut self, proposal: PendingProposal) {
-        if is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit {
-            return proposal.answer(Err(Limit::Queue.reached()));
-        }
-        if self.queued.len() >= self.queue_limit {
+        let exceeds_bytes = is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit;
+        if exceeds_bytes || self.queued.len() >= self.queue_limit {
             return proposal.answer(Err(Limit::Queue.reached()));
         }
         self.queued_deadline = self.queued_deadline.min(proposal.deadline);

@@ -43,8 +43,7 @@ pub(super) fn reason(
         let why = format!(
             "this node founds no cluster, because its data directory is empty and {} holds a restored one. A \
              program without a settings file must call `backup::install_restored` before the start. Otherwise that \
-             restore is \
-             for another node, cluster name or place: correct the settings, or move it away",
+             restore is for another node, cluster name or place: correct the settings, or move it away",
             restored.display()
         );
         return if cluster.joins { Ok(Some(why)) } else { Err(StartError::Storage(why)) };

@@ -138,9 +138,8 @@ impl Passing {
                 taken = position;
             } else {
                 let excess = forecast.wait(late.position) - late.limit;
-                let limit = Limit::ApplyTime;
-                let retry_after_ms = (excess / 1000).clamp(limit.retry_after_ms(), 999);
-                late.command.answer(Err(ProposeError::Overloaded { limit, retry_after_ms }));
+                let retry_after_ms = (excess / 1000).clamp(Limit::ApplyTime.retry_after_ms(), 999);
+                late.command.answer(Err(ProposeError::Overloaded { limit: Limit::ApplyTime, retry_after_ms }));
             }
         }
         queued.extend(in_time);
