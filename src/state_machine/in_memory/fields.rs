@@ -2,6 +2,7 @@
 //!
 //! The crate `serde_ignored` cannot do this: it refuses maps with keys such as tuples, and does not show the values.
 
+use std::any::type_name;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::{replace, take};
@@ -281,7 +282,10 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         }
 
         tracker.buffer_depth += 1;
-        tracker.copies += tracker.buffer_depth;
+        // A JSON value also asks for whatever is stored, but is no buffer.
+        if tracker.most_copies.is_some() && type_name::<V::Value>() != type_name::<serde_json::Value>() {
+            tracker.copies += tracker.buffer_depth;
+        }
         if tracker.has_too_many_copies() {
             return Err(Error::custom("too many copies"));
         }

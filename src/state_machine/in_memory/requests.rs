@@ -126,8 +126,8 @@ fn check_memory<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
     let mut tracker = Tracker::with_most_copies(most);
     let _ = follow::<V>(bytes, &mut tracker);
     if tracker.has_too_many_copies() {
-        let why = "too many values are nested deeply within `untagged`, `tag`, `flatten` or a JSON value, where each \
-                   level may copy them: nest them less deeply, or send them in several requests";
+        let why = "too many values are nested deeply within `untagged`, `tag` or `flatten`, where each level may \
+                   copy them: nest them less deeply, or send them in several requests";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     Ok(())
@@ -295,6 +295,7 @@ mod tests {
         as_tree(&nested(6, 30_000)).expect("it is flat");
         read_query::<Tree>(&deep_and_wide).expect("an entry of the log is always decoded");
         with_rules(Rules::default(), || read_query::<Plain>(&deep_and_wide)).expect("this type has no buffer");
+        with_rules(Rules::default(), || read_query::<serde_json::Value>(&deep_and_wide)).expect("nor has this one");
     }
 
     #[test]
