@@ -71,7 +71,7 @@ pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]
         )),
         Form::FlatEntry if count > 0 => Some(format!(
             "a field in or beside `flatten`{} is left out, and would be decoded as another value: make its \
-             `skip_serializing_if` agree with its `default`",
+             `skip_serializing_if` agree with its `default`, and flatten no `Option` whose fields are all optional",
             within(field)
         )),
         _ => None,
