@@ -58,7 +58,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.context.refresh_advice();
         self.check_pause(now, elapsed);
         self.health.slow_syncs.check(&self.core, now.mono);
-        self.health.slow_commits.check(&self.core, self.proposals.uncommitted.is_empty(), now.mono);
+        let is_idle = self.proposals.uncommitted.is_empty();
+        self.health.slow_commits.check(&self.core, is_idle, self.context.options.large_commands, now.mono);
         self.log_stretch(now);
     }
 

@@ -4,7 +4,7 @@
 //! renews its lease. A refusal that rests on a forecast would lose such commands, and others that would be in time.
 
 use super::subject::{Observation, Subject, log_record};
-use crate::config::limits::MIN_UNCOMMITTED;
+use crate::config::limits::{MAX_LARGE_FRAME, MIN_UNCOMMITTED};
 use crate::core::RaftCore;
 use crate::types::Micros;
 
@@ -44,7 +44,7 @@ impl SlowCommits {
     }
 
     /// Takes a sample if one is due, and logs what is due. A node is idle if no command of its own awaits a commit.
-    pub(crate) fn check(&mut self, core: &RaftCore, is_idle: bool, now: Micros) {
+    pub(crate) fn check(&mut self, core: &RaftCore, is_idle: bool, has_large_commands: bool, now: Micros) {
         if now < self.next_sample {
             return;
         }
@@ -62,7 +62,8 @@ impl SlowCommits {
         let node = core.me().node;
         let commit_ms = record.line.wait / 1000;
         if record.line.is_slow {
-            let budget = record.line.bytes_per_second.max(MIN_UNCOMMITTED as u64);
+            let least = if has_large_commands { 2 * MAX_LARGE_FRAME } else { MIN_UNCOMMITTED };
+            let budget = record.line.bytes_per_second.max(least as u64);
             log_record!(
                 warn,
                 module_path!(),
