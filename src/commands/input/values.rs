@@ -31,15 +31,22 @@ pub(crate) enum Shape {
 /// Takes a value, and returns whether it wants more.
 type Take<'a> = &'a mut dyn FnMut(Place, Value) -> bool;
 
-/// Hands each value to `take` as soon as it is complete.
+/// Hands each value to `take` as soon as the line in which it ends has proved valid.
 ///
 /// # Errors
 /// The line at which the input cannot be read any further, and the cause.
 pub(super) fn split(bytes: Bytes, shape: Shape, take: Take<'_>) -> Result<(), (Place, String)> {
     let lines = Lines::new(bytes).map_err(|error| (Place::at_line(1), error.to_string()))?;
-    let text = RefCell::new(Text { lines, piece: Cursor::default(), is_comment: false, is_long: false, taken: 0 });
-    let mut parser = serde_json::Deserializer::from_reader(BufReader::new(Shared(&text)));
-    let mut splitter = Splitter { text: &text, shape, take, begun: None, has_single: false };
+    let text = RefCell::new(Text {
+        lines,
+        piece: Cursor::default(),
+        is_comment: false,
+        is_long: false,
+        taken: 0,
+        complete: Vec::new(),
+    });
+    let mut parser = serde_json::Deserializer::from_reader(BufReader::new(Shared { text: &text, take }));
+    let mut splitter = Splitter { text: &text, shape, begun: None, has_single: false };
 
     // `StreamDeserializer` has this loop too, but takes no visitor with a state.
     let error = loop {
@@ -64,15 +71,23 @@ struct Text {
     is_long: bool,
     /// The bytes since the last value began.
     taken: usize,
+    /// The values that have ended in this piece. A brace too many would make the front of a command look like one.
+    complete: Vec<(Place, Value)>,
 }
 
 /// Lets the parser read the text while its visitor asks for the line.
-struct Shared<'a>(&'a RefCell<Text>);
+struct Shared<'a> {
+    text: &'a RefCell<Text>,
+    take: Take<'a>,
+}
 
 impl Read for Shared<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let text = &mut *self.0.borrow_mut();
+        let text = &mut *self.text.borrow_mut();
         if text.piece.position() == text.piece.get_ref().len() as u64 {
+            if !text.complete.drain(..).all(|(place, value)| (self.take)(place, value)) {
+                return Err(io::Error::other("no more values are wanted"));
+            }
             if text.taken > MAX_VALUE {
                 return Err(unreadable(format!("a value is longer than {MAX_VALUE} bytes")));
             }
@@ -95,7 +110,6 @@ impl Read for Shared<'_> {
 struct Splitter<'a> {
     text: &'a RefCell<Text>,
     shape: Shape,
-    take: Take<'a>,
     /// The first line of the value that is being read.
     begun: Option<u64>,
     /// Whether there was a value outside of lists.
@@ -109,10 +123,10 @@ impl Splitter<'_> {
         self.begun = Some(text.lines.number);
     }
 
-    fn hand_on<E: de::Error>(&mut self, item: Option<u64>, value: Value) -> Result<(), E> {
+    fn hand_on(&mut self, item: Option<u64>, value: Value) {
         self.has_single |= item.is_none();
         let line = self.begun.take().expect("each value has begun");
-        if (self.take)(Place { line, item }, value) { Ok(()) } else { Err(E::custom("no more values are wanted")) }
+        self.text.borrow_mut().complete.push((Place { line, item }, value));
     }
 
     /// The start of `2027-01-05` or of `"Clear": {}` would be a value too.
@@ -121,7 +135,9 @@ impl Splitter<'_> {
         if !text.is_long && serde_json::from_str::<IgnoredAny>(text.piece.get_ref()).is_err() {
             return Err(E::custom("a string or a number needs a line of its own"));
         }
-        self.hand_on(None, value)
+        drop(text);
+        self.hand_on(None, value);
+        Ok(())
     }
 
     fn explain(&self, error: serde_json::Error) -> (Place, String) {
@@ -141,7 +157,9 @@ impl Splitter<'_> {
             _ if error.is_eof() => "(is the input cut off?)".to_owned(),
             _ if cause.starts_with("control character") => "(within a string, write a line end as \\n)".to_owned(),
             Some(cure) => cure,
-            None => "(write JSON as in the examples of --help, and begin comments with #)".to_owned(),
+            None => {
+                "(write JSON as in the examples of --help, and put a comment on a line that begins with #)".to_owned()
+            }
         };
         (Place::at_line(line), format!("{why} {cure}"))
     }
@@ -157,7 +175,8 @@ impl<'de> Visitor<'de> for &mut Splitter<'_> {
     visit_scalars!();
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<(), A::Error> {
-        self.hand_on(None, UniqueKeys.visit_map(entries)?)
+        self.hand_on(None, UniqueKeys.visit_map(entries)?);
+        Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
@@ -170,7 +189,8 @@ impl<'de> Visitor<'de> for &mut Splitter<'_> {
             while let Some(AnyValue(item)) = items.next_element()? {
                 tuple.push(item);
             }
-            return self.hand_on(None, tuple.into());
+            self.hand_on(None, tuple.into());
+            return Ok(());
         }
 
         let mut number = 0;
@@ -180,7 +200,7 @@ impl<'de> Visitor<'de> for &mut Splitter<'_> {
                 return Err(de::Error::custom("expected a JSON object in the list"));
             }
             number += 1;
-            self.hand_on::<A::Error>(Some(number), value)?;
+            self.hand_on(Some(number), value);
             next = items.next_element_seed(ListItem(&mut *self))?;
         }
         Ok(())
