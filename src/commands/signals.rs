@@ -16,6 +16,12 @@ impl Signals {
     pub(super) async fn next(&mut self) {
         futures_util::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
+
+    /// Waits for a signal that tells of impatience. A closed terminal sends SIGHUP twice, by its shell and the kernel.
+    pub(super) async fn next_but_hangup(&mut self) {
+        self.0.truncate(2);
+        self.next().await;
+    }
 }
 
 /// A handler would undo `nohup`. Only Linux tells without `unsafe` which signals are ignored; SIGHUP is the lowest bit.

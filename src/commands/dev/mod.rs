@@ -89,7 +89,7 @@ pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, progr
     // A second Ctrl-C does not wait for the tasks of the nodes.
     tokio::select! {
         _ = tokio::time::timeout(host.task_stop_timeout.saturating_add(STOP_TIMEOUT), nodes.stop()) => {}
-        () = signals.next() => {}
+        () = signals.next_but_hangup() => {}
     }
     drop(nodes);
     let released = lock.release().await;
