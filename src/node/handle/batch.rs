@@ -108,8 +108,10 @@ impl<S: StateMachine> RaftNode<S> {
     ) -> Vec<Result<S::Response, ProposeError>> {
         let mut results: Vec<_> = round.iter().map(|_| Err(ProposeError::Deadline)).collect();
         let mut open = 0;
+        let mut backlog_end = 0;
         loop {
             let mut failure = None;
+            let applied_before = self.applied_index();
             let replies = self.attempt_round(&round[open..], attempts).await;
             for (result, reply) in results[open..].iter_mut().zip(replies) {
                 if failure.is_none() && Known::of(result).max(Known::of(&reply)) < Known::Applied {
@@ -121,9 +123,14 @@ impl<S: StateMachine> RaftNode<S> {
             }
 
             let applied = results[open..].iter().take_while(|result| Known::of(result) >= Known::Applied).count();
+            // A repeat is answered only behind the earlier attempt's commands, so their application is progress too.
+            let clears_backlog = applied_before < backlog_end.min(self.applied_index());
+            if applied > 0 || clears_backlog {
+                *attempts = Attempts::new(timeout, true);
+            }
             if applied > 0 {
                 open += applied;
-                *attempts = Attempts::new(timeout, true);
+                backlog_end = self.context().commit_index();
             }
 
             let pause = failure.and_then(|error| match error {
