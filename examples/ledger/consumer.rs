@@ -16,6 +16,8 @@ pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Appends each event to a file, exactly once. A line begins with the event's key, so the two are stored together.
 pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<Infallible, Failure> {
     let mut file = File::options().create(true).read(true).append(true).open(path)?;
+    // A power cut must not take the name of a new file.
+    File::open(path.canonicalize()?.with_file_name("."))?.sync_all()?;
     let mut last = last_key(&file)?;
     let options = WatchOptions { prefixes: vec![OUTBOX.into()], after_key: Some(last.clone()), ..Default::default() };
     let mut watcher = client.watch(options);
