@@ -91,8 +91,7 @@ impl Configuration {
 
     /// Whether the voters for which `has` is true form a quorum: a majority of each voter set.
     ///
-    /// Votes, commits, reads and check-quorum all use this function or
-    /// [`quorum_index`](Self::quorum_index).
+    /// Votes, commits, reads and check-quorum all use this function or `quorum_index`.
     pub fn is_quorum(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
         let won = self.quorum_index(|who| u64::from(has(who)));
         won == 1
