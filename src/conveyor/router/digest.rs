@@ -368,16 +368,19 @@ impl KeyDigest {
         xxh3_128(&bytes[..KEY + numbers.len()])
     }
 
+    #[inline]
     pub(crate) fn offset(self, value: Offset) -> u128 {
         self.value([value.offset, value.revision])
     }
 
+    #[inline]
     pub(crate) fn watermark(self, value: &Watermark) -> u128 {
         let time = value.event_time;
         let EventTime { seconds, nanos } = time.unwrap_or_default();
         self.value([value.position, time.is_some().into(), seconds as u64, nanos as u64, value.revision])
     }
 
+    #[inline]
     pub(crate) fn lease(self, lease: &Lease) -> u128 {
         let length = lease.lease_ms.into();
         self.value([length, lease.last_heartbeat_ms, lease.renewed_us])

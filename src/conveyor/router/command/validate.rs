@@ -29,7 +29,7 @@ fn at_most(which: &str, count: usize, limit: usize) -> Check {
     Err(Rejection::LimitExceeded { which: which.into(), limit: limit as u64 })
 }
 
-#[inline]
+#[inline(always)]
 fn is_printable_ascii(text: &str) -> bool {
     // Without an early exit the compiler checks many bytes at once: this runs for every id of a command.
     let odd = |byte: u8| !matches!(byte, 0x20..0x7f);
