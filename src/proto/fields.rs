@@ -108,7 +108,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn given_number(&mut self, tag: u32) -> Option<Option<u64>> {
         if self.take_key(tag, VARINT) { self.varint().map(Some) } else { Some(None) }
     }
@@ -123,7 +123,7 @@ impl<'a> FieldReader<'a> {
         self.0.is_empty().then_some(message)
     }
 
-    #[inline]
+    #[inline(always)]
     fn bytes(&mut self, tag: u32) -> Option<Option<&'a [u8]>> {
         if !self.take_key(tag, LEN) {
             return Some(None);
@@ -147,7 +147,7 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Most lengths and many numbers take one byte.
-    #[inline]
+    #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
         match self.0.split_first() {
             Some((&byte @ 0..0x80, rest)) => {

@@ -347,6 +347,7 @@ impl Store<'_> {
 
     /// Takes over a watermark's change from `old`, if it is not new, to `new`. Returns the watermark of the
     /// source.
+    #[inline]
     pub(super) fn exchange_watermark(
         &mut self,
         entry: Entry,
