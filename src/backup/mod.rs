@@ -13,12 +13,12 @@ mod data_files;
 mod error;
 mod format;
 mod id;
+mod install;
 mod job;
 mod listing;
 mod partial;
 mod restore;
 mod store;
-mod take_up;
 #[cfg(test)]
 mod tests;
 mod uploads;
@@ -34,6 +34,9 @@ pub use error::BackupError;
 #[doc(hidden)]
 pub use format::{BackupInfo, FORMAT_VERSION};
 pub use id::{BackupId, BackupIdError};
+pub use install::install_restored;
+#[cfg(feature = "server")]
+pub(crate) use install::replace_blank;
 #[doc(hidden)]
 pub use job::{CancelOnDrop, Job};
 #[doc(hidden)]
@@ -43,9 +46,6 @@ pub use restore::{RestoreError, Waiting, restored_directory};
 pub(crate) use store::newest_of;
 #[doc(hidden)]
 pub use store::{BackupReader, BackupStore};
-pub use take_up::install_restored;
-#[cfg(feature = "server")]
-pub(crate) use take_up::replace_blank;
 #[doc(hidden)]
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]
