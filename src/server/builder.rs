@@ -97,7 +97,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         self.queries_with_caller(move |_, view, query| answer(view, query))
     }
 
-    /// As [`queries`](Self::queries), for a function that also sees who asks, and so can refuse them.
+    /// As [`queries`](Self::queries), for a function that also sees the caller, and so can refuse it.
     /// [`typed_queries_with_caller`](Self::typed_queries_with_caller) has an example.
     pub fn queries_with_caller(
         mut self,

@@ -30,7 +30,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         self.typed_queries_with_caller(move |_, view, query| answer(view, query))
     }
 
-    /// As [`typed_queries`](Self::typed_queries), for a function that also sees who asks, and so can refuse them.
+    /// As [`typed_queries`](Self::typed_queries), for a function that also sees the caller, and so can refuse it.
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, grpc::Status, server::ServerBuilder};
