@@ -3,6 +3,7 @@
 mod advice;
 mod limit;
 pub(crate) mod random;
+pub(crate) mod run;
 mod term_runs;
 #[cfg(test)]
 pub(crate) mod test_tier;

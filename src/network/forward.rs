@@ -1,24 +1,25 @@
 //! Proposals that a follower forwards to the leader.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 use smallbox::{SmallBox, smallbox};
 
-use crate::types::{EntryKind, LogIndex, NodeId, Term};
+use crate::types::{EntryKind, LogIndex, NodeId, Term, run};
 
 /// The leader's answer to a forwarded proposal. Only after `Applied`, `AnswerNotKept` and `Unknown` it may have
-/// entered the log.
+/// entered the log. The answer to a run holds for each of its commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ForwardOutcome {
     /// The proposal was applied.
     Applied {
-        /// The index of the command's entry.
+        /// The index of the command's entry. Further commands of a run have the next indexes.
         index: LogIndex,
         /// The term of the command's entry.
         term: Term,
-        /// The state machine's response, encoded for peers; empty for entries without one.
+        /// The state machine's response, encoded for peers, or those of a run; empty for entries without one.
         response: Bytes,
     },
     /// The receiver does not lead. It does not forward the proposal again.
@@ -83,24 +84,72 @@ pub struct Unsent;
 pub type Forwarded = Result<ForwardOutcome, Unsent>;
 
 /// Receives the answer to a [`Forward`]. If it is dropped without one, the outcome is unknown.
-pub struct ForwardReply(Option<Callback>);
+pub struct ForwardReply {
+    /// The commands that it stands for.
+    count: usize,
+    /// The box has room for the recipients of forwarded commands, which therefore need no allocation.
+    recipient: Option<SmallBox<dyn Recipient, [usize; 5]>>,
+}
 
-/// A box with room for the callbacks of forwarded commands, which therefore need no allocation. A callback is called
-/// only once, but a `SmallBox` cannot call an `FnOnce`.
-type Callback = SmallBox<dyn FnMut(Forwarded) + Send, [usize; 5]>;
+/// Where the answer to a run of commands goes.
+pub(crate) trait Recipient: Send {
+    /// Takes the answer to its `count` commands. It is called once, from any thread, and must not block.
+    fn answer(&mut self, count: usize, answer: Forwarded);
 
-// The callback is never pinned.
+    /// Passes its first `front` commands to a new reply. At least one remains.
+    fn split_to(&mut self, front: usize) -> ForwardReply;
+}
+
+struct Callback<F>(Option<F>);
+
+impl<F: FnOnce(Forwarded) + Send> Recipient for Callback<F> {
+    fn answer(&mut self, _: usize, answer: Forwarded) {
+        if let Some(callback) = self.0.take() {
+            callback(answer);
+        }
+    }
+
+    fn split_to(&mut self, _: usize) -> ForwardReply {
+        unreachable!("a callback stands for one proposal")
+    }
+}
+
+// The recipient is never pinned.
 impl Unpin for ForwardReply {}
 
 impl ForwardReply {
-    /// `callback` is called once, from any thread; it must not block.
+    const EMPTY: Self = Self { count: 0, recipient: None };
+
+    /// The reply to one proposal. `callback` is called once, from any thread; it must not block.
     pub fn new(callback: impl FnOnce(Forwarded) + Send + 'static) -> Self {
-        let mut callback = Some(callback);
-        Self(Some(smallbox!(move |answer| {
-            if let Some(callback) = callback.take() {
-                callback(answer);
+        Self::to(Callback(Some(callback)), 1)
+    }
+
+    /// The reply to a run of `count` commands.
+    pub(crate) fn to(recipient: impl Recipient + 'static, count: usize) -> Self {
+        Self { count, recipient: Some(smallbox!(recipient)) }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Removes the first `front` commands, and returns the reply to them. Either part may be empty.
+    pub(crate) fn split_to(&mut self, front: usize) -> Self {
+        match &mut self.recipient {
+            Some(recipient) if (1..self.count).contains(&front) => {
+                self.count -= front;
+                recipient.split_to(front)
             }
-        })))
+            _ if front == 0 => Self::EMPTY,
+            _ => std::mem::replace(self, Self::EMPTY),
+        }
+    }
+
+    /// Cuts a reply whose commands are numbered from `first` on. Returns the parts before `numbers` and for them, and
+    /// keeps the rest.
+    pub(crate) fn cut(&mut self, first: u64, numbers: &Range<u64>) -> [Self; 2] {
+        [numbers.start - first, numbers.end - numbers.start].map(|count| self.split_to(count as usize))
     }
 
     /// Answers.
@@ -109,8 +158,8 @@ impl ForwardReply {
     }
 
     fn send(&mut self, answer: Forwarded) {
-        if let Some(mut callback) = self.0.take() {
-            callback(answer);
+        if let Some(mut recipient) = self.recipient.take() {
+            recipient.answer(self.count, answer);
         }
     }
 }
@@ -123,7 +172,7 @@ impl Drop for ForwardReply {
 
 impl fmt::Debug for ForwardReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ForwardReply").field(&self.0.is_some()).finish()
+        f.debug_tuple("ForwardReply").field(&self.count).finish()
     }
 }
 
@@ -143,14 +192,14 @@ pub(crate) fn is_question(kind: EntryKind, payload: &[u8]) -> bool {
     kind == EntryKind::System && payload.first() == Some(&0)
 }
 
-/// A proposal on its way from a follower to the leader.
+/// A proposal on its way from a follower to the leader. It is a run of as many commands as its reply stands for.
 #[derive(Debug)]
 pub struct Forward {
     /// Always 0, which tells a leader of 0.1.13 that the sender takes its own response where the answer has none.
     pub term: Term,
     /// A command or a system entry.
     pub kind: EntryKind,
-    /// The entry's payload.
+    /// The entry's payload, or those of a run.
     pub payload: Bytes,
     /// How long the caller still waits.
     pub patience: Duration,
@@ -183,5 +232,15 @@ impl Forward {
     /// Whether it is a query. Queries do not wait behind proposals.
     pub fn is_question(&self) -> bool {
         is_question(self.kind, &self.payload)
+    }
+
+    /// Returns its commands one by one.
+    pub(crate) fn singles(mut self) -> impl Iterator<Item = Self> {
+        (0..self.reply.count as u64).map(move |nth| Self {
+            payload: run::split_to(&mut self.payload, self.reply.count, 1),
+            line: self.line.map(|line| InLine { place: line.place.saturating_add(nth), ..line }),
+            reply: self.reply.split_to(1),
+            ..self
+        })
     }
 }

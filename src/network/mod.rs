@@ -7,8 +7,8 @@ mod forward;
 mod in_process;
 mod quality;
 
-pub(crate) use forward::is_question;
 pub use forward::{Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, Unsent};
+pub(crate) use forward::{Recipient, is_question};
 pub use in_process::{InProcessHub, InProcessNetwork};
 pub(crate) use quality::{LinkQualities, LinkQuality};
 

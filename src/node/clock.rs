@@ -18,11 +18,14 @@ impl Clock {
         since_boot().saturating_sub(self.0)
     }
 
-    /// The time after `timeout`, or the last moment there is.
     pub(crate) fn after(&self, timeout: Duration) -> Micros {
-        let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
-        self.now().saturating_add(timeout)
+        after(self.now(), timeout)
     }
+}
+
+/// The time `timeout` after `start`, or the last moment there is.
+pub(crate) fn after(start: Micros, timeout: Duration) -> Micros {
+    start.saturating_add(Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX))
 }
 
 fn since_boot() -> Micros {

@@ -9,7 +9,9 @@ use tokio::sync::oneshot;
 
 use super::apply::snapshotter::SnapshotEvent;
 use super::proposal::forwarded::LeaderAnswer;
-use super::proposal::pending::{PeerAnswer, PendingProposal};
+use super::proposal::open_runs::{OpenRuns, PipelineCommand};
+use super::proposal::peer_reply::PeerAnswer;
+use super::proposal::pending::PendingProposal;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::core::{Change, Versions};
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};
@@ -75,6 +77,7 @@ pub(crate) struct Queues {
     pub(crate) network: Vec<NetworkEvent>,
     pub(crate) log: Vec<MediumEvent>,
     pub(crate) proposals: Vec<PendingProposal>,
+    runs: OpenRuns,
     /// The leader's answers to proposals that this node forwarded.
     pub(crate) leader_answers: Vec<LeaderAnswer>,
     /// The applier's answers to other nodes. The driver sends them, so that those of a batch leave together.
@@ -92,6 +95,11 @@ impl Queues {
     /// Whether there is nothing to take a turn for.
     pub(crate) fn is_empty(&self) -> bool {
         !self.turn && self.len() == 0
+    }
+
+    /// The entries that the proposals would make.
+    pub(crate) fn proposed(&self) -> usize {
+        self.proposals.len() + self.runs.joined()
     }
 
     /// Answers everything for a driver that has stopped. None of the new proposals has entered the log.
@@ -122,6 +130,7 @@ impl Queues {
     }
 
     fn take_all(&mut self) -> Self {
+        self.runs.close(&mut self.proposals);
         let closed = self.closed;
         let all = std::mem::take(self);
         self.closed = closed;
@@ -129,7 +138,7 @@ impl Queues {
     }
 
     fn len(&self) -> usize {
-        let asked = self.proposals.len() + self.reads.len() + self.requests.len();
+        let asked = self.proposed() + self.reads.len() + self.requests.len();
         let answers = self.leader_answers.len() + self.peer_answers.len();
         self.network.len() + self.log.len() + self.snapshots.len() + asked + answers
     }
@@ -165,6 +174,13 @@ impl Inbox {
 
     pub(crate) fn propose(&self, proposal: PendingProposal) {
         self.enqueue(|queues| queues.proposals.push(proposal));
+    }
+
+    /// Adds a command to a run of its pipeline, if it can and fewer than `limit` commands wait here. The run has woken
+    /// the driver already.
+    pub(crate) fn join_run(&self, command: &mut PipelineCommand<'_>, limit: usize) -> bool {
+        let queues = &mut *self.queues();
+        queues.proposed() < limit && queues.runs.join(&mut queues.proposals, command)
     }
 
     pub(crate) fn request(&self, request: Request) {
@@ -216,6 +232,7 @@ impl Inbox {
         into.turn = false;
         debug_assert!(into.is_empty());
         std::mem::swap(&mut *self.queues(), into);
+        into.runs.close(&mut into.proposals);
     }
 
     /// Waits until something arrives or `timer` ends.

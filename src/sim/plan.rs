@@ -61,6 +61,8 @@ pub(crate) struct Rates {
     pub(crate) slow_leader: u64,
     /// Proposals in a thousand that go to any node, which forwards them unless it leads.
     pub(crate) forward: u64,
+    /// Turns of clients in a thousand that submit a run. With any, a client with a session sends batches.
+    pub(crate) runs: u64,
 }
 
 /// The node that a fault is injected into.
@@ -183,6 +185,7 @@ impl Plan {
         rates.draw_apply_cost(&mut Random::named(seed, "apply cost", 0));
         rates.draw_slowness(&mut Random::named(seed, "slowness", 0));
         rates.draw_forwarding(&mut Random::named(seed, "forwarding", 0));
+        rates.runs = rate(&mut Random::named(seed, "runs", 0), 100);
 
         let mut strikes = strikes(&mut random, all, chaos);
         let mut random = Random::named(seed, "diverge", 0);
@@ -265,6 +268,7 @@ impl Rates {
             hand_over_when_slow: 0,
             slow_leader: 0,
             forward: 0,
+            runs: 0,
         }
     }
 
@@ -510,7 +514,7 @@ impl fmt::Display for Strike {
 }
 
 /// All rates that are single numbers, by name.
-pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 15] {
+pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 16] {
     let links = &mut rates.links;
     [
         (FaultKind::Drop.name(), &mut links.drop),
@@ -528,6 +532,7 @@ pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 15] {
         ("slow-sync", &mut rates.slow_sync),
         ("slow-round-trip", &mut rates.slow_round_trip),
         ("forward", &mut rates.forward),
+        ("runs", &mut rates.runs),
     ]
 }
 

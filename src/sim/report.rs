@@ -40,6 +40,10 @@ pub struct Report {
     pub sessions_expired: u64,
     /// Answered commands of sessions.
     pub session_acked: u64,
+    /// Rounds of batches that were applied whole.
+    pub rounds: u64,
+    /// Commands that have joined a run.
+    pub joined: u64,
     /// Entries that repeat an applied command of a session.
     pub session_repeats: u64,
     /// Damaged logs that were repaired.

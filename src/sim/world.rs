@@ -13,6 +13,7 @@ use super::network::{ForwardEvent, Network, Packet};
 use super::plan::{Plan, Rates, Strike};
 use super::report::Report;
 use super::workload::Workload;
+use crate::node::context::NodeContext;
 use crate::state_machine::StateMachine;
 use crate::types::random::Random;
 use crate::types::{Micros, NodeId};
@@ -90,7 +91,7 @@ impl<W: Workload> World<W> {
             hosts: (1..=all).map(|node| Host::new(seed, node, limits, level)).collect(),
             schedule: Schedule::default(),
             invariants: Invariants::new(workload.proposes_by_itself()),
-            clients: Clients::new(seed, plan.rates.apply_cost > 0 || plan.rates.forward > 0),
+            clients: Clients::new(seed, &plan.rates),
             chooser: Random::named(seed, "chooser", 0),
             counted: Report { trace: seed, ..Report::default() },
             kept_down: Vec::new(),
@@ -138,6 +139,8 @@ impl<W: Workload> World<W> {
             sessions: sessions.opened,
             sessions_expired: sessions.expired,
             session_acked: self.clients.sessions.acked,
+            joined: self.clients.joined(),
+            rounds: self.clients.sessions.rounds,
             session_repeats: sessions.repeated,
             elections: self.invariants.elections(),
             ..self.counted.clone()
@@ -528,6 +531,10 @@ impl<W: Workload> World<W> {
         let to_anyone = self.clients.random.chance(100);
         let node = self.leader().filter(|_| !to_anyone).unwrap_or(drawn);
         let (node, route) = self.clients.routes.draw(self.rates.forward, nodes, node);
+        if self.clients.runs.chance(self.rates.runs) {
+            return self.propose_with(node, route, Clients::propose_run);
+        }
+
         let some = self.clients.random.chance(50);
         let burst = std::mem::take(&mut self.surge).max(if some { 20 } else { 1 });
         for _ in 0..burst {
@@ -579,12 +586,29 @@ impl<W: Workload> World<W> {
     }
 
     pub(crate) fn propose(&mut self, node: NodeId, route: Route) -> Result<(), String> {
+        self.propose_with(node, route, Clients::propose)
+    }
+
+    fn propose_with(
+        &mut self,
+        node: NodeId,
+        route: Route,
+        propose: impl FnOnce(
+            &mut Clients<W>,
+            &W,
+            &mut Invariants,
+            &Arc<NodeContext>,
+            u64,
+            Micros,
+            Route,
+        ) -> Result<(), String>,
+    ) -> Result<(), String> {
         let Some((at, process)) = process_on(&self.hosts, node) else {
             return Ok(());
         };
         let context = &process.context;
         let local = process.local(self.now);
-        self.clients.propose(&self.workload, &mut self.invariants, context, at.life, local, route)?;
+        propose(&mut self.clients, &self.workload, &mut self.invariants, context, at.life, local, route)?;
         self.schedule_driver(at, 0);
         Ok(())
     }

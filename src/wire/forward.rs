@@ -1,5 +1,7 @@
 //! Frames of the forward class: forwarded proposals and their outcomes.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
@@ -10,10 +12,12 @@ use super::header::{index, part_of, zero};
 use super::{FrameLimits, Kind, Malformed};
 use crate::config::limits::MAX_FRAME_ENTRIES;
 use crate::network::{ForwardOutcome, InLine};
-use crate::types::{EntryKind, Limit, LogIndex, Term};
+use crate::types::{EntryKind, Limit, LogIndex, Term, run};
 
 /// The longest text in a reply, in bytes.
 const TEXT: usize = 1 << 10;
+
+const MISFIT: Malformed = Malformed::Field("the count does not fit the body");
 
 /// A forwarded proposal without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +25,8 @@ pub(crate) struct ForwardRequest {
     pub(crate) term: Term,
     /// Chosen by the sender, rising within a stream.
     pub(crate) id: u64,
+    /// The commands of its [`run`], which have consecutive ids and places.
+    pub(crate) count: usize,
     pub(crate) kind: EntryKind,
     pub(crate) deadline_ms: u32,
     pub(crate) sequenced: Option<InLine>,
@@ -31,10 +37,14 @@ pub(crate) struct ForwardRequest {
 pub(crate) enum ForwardFrame {
     Request(ForwardRequest, Bytes),
     Batch(Vec<(ForwardRequest, Bytes)>),
-    Reply(u64, ForwardOutcome),
+    Reply(Range<u64>, ForwardOutcome),
 }
 
 impl ForwardRequest {
+    pub(crate) fn ids(&self) -> Range<u64> {
+        self.id..self.id + self.count as u64
+    }
+
     /// Writes header and fixed part; `payload_len` bytes follow.
     pub(crate) fn encode(&self, payload_len: usize, out: &mut BytesMut) {
         let (sequence, sequence_number) = self.sequenced.map_or((0, 0), |in_line| (in_line.number, in_line.place));
@@ -44,7 +54,8 @@ impl ForwardRequest {
             sequence_number: U64::new(sequence_number),
             deadline_ms: U32::new(self.deadline_ms),
             entry_kind: self.kind as u8,
-            zero: [0; 3],
+            more: (self.count - 1) as u8,
+            zero: [0; 2],
         };
         Kind::Forward.encode_header(self.term, payload_len, out);
         out.put_slice(part.as_bytes());
@@ -109,7 +120,6 @@ impl BatchHead {
     }
 
     fn split(self, mut body: Bytes) -> Result<Vec<(ForwardRequest, Bytes)>, Malformed> {
-        const MISFIT: Malformed = Malformed::Field("the count does not fit the body");
         let mut commands = Vec::with_capacity(self.count as usize);
         for id in self.first_id..self.first_id + u64::from(self.count) {
             let (raw, rest) = BatchedPart::read_from_prefix(&body).map_err(|_| MISFIT)?;
@@ -117,6 +127,7 @@ impl BatchHead {
             let request = ForwardRequest {
                 term: self.term,
                 id,
+                count: 1,
                 kind: EntryKind::Command,
                 deadline_ms: raw.deadline_ms.get(),
                 sequenced: sequenced(raw.sequence, raw.sequence_number)?,
@@ -177,17 +188,28 @@ const fn certainty(of: u8) -> u8 {
     }
 }
 
-/// Writes header and fixed part of the reply to request `id`. Returns the body, which follows. A response
-/// over the body limit is left out.
-pub(crate) fn encode_reply(id: u64, outcome: ForwardOutcome, limits: &FrameLimits, out: &mut BytesMut) -> Bytes {
+/// Writes header and fixed part of the reply to the commands with these `ids`. Returns the body, which follows. A
+/// response over the body limit is left out.
+pub(crate) fn encode_reply(
+    ids: Range<u64>,
+    outcome: ForwardOutcome,
+    limits: &FrameLimits,
+    out: &mut BytesMut,
+) -> Bytes {
     let mut body = BytesMut::new();
     let (status, index, term) = encode_outcome(&outcome, limits, &mut body);
     let body = match outcome {
         ForwardOutcome::Applied { response, .. } if status == status::APPLIED => response,
         _ => body.freeze(),
     };
-    let part =
-        ReplyPart { id: U64::new(id), index: U64::new(index), status, certainty: certainty(status), zero: [0; 6] };
+    let part = ReplyPart {
+        id: U64::new(ids.start),
+        index: U64::new(index),
+        status,
+        certainty: certainty(status),
+        more: (ids.end - ids.start - 1) as u8,
+        zero: [0; 5],
+    };
     Kind::ForwardReply.encode_header(term, body.len(), out);
     out.put_slice(part.as_bytes());
     body
@@ -248,6 +270,7 @@ fn short(text: &str) -> &str {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyHead {
     id: u64,
+    count: usize,
     index: LogIndex,
     term: Term,
     status: u8,
@@ -290,9 +313,10 @@ impl ForwardAssembler {
         };
         let body = self.chunks.take_copy(len);
         Ok(Some(match head {
+            ForwardHead::Request(request) if !run::is_valid(&body, request.count) => return Err(MISFIT),
             ForwardHead::Request(request) => ForwardFrame::Request(request, body),
             ForwardHead::Batch(head) => ForwardFrame::Batch(head.split(body)?),
-            ForwardHead::Reply(head) => ForwardFrame::Reply(head.id, outcome(head, body)?),
+            ForwardHead::Reply(head) => ForwardFrame::Reply(head.id..head.id + head.count as u64, outcome(head, body)?),
         }))
     }
 }
@@ -300,16 +324,24 @@ impl ForwardAssembler {
 fn request(term: Term, raw: RequestPart) -> Result<ForwardRequest, Malformed> {
     zero(&raw.zero)?;
     let kind = match EntryKind::from_u8(raw.entry_kind) {
+        Some(EntryKind::System) if raw.more > 0 => return Err(Malformed::Field("a run of system entries")),
         Some(kind @ (EntryKind::Command | EntryKind::System)) => kind,
         _ => return Err(Malformed::Field("the entry kind cannot be proposed")),
     };
     Ok(ForwardRequest {
         term,
         id: raw.id.get(),
+        count: count(raw.id, raw.more)?,
         kind,
         deadline_ms: raw.deadline_ms.get(),
         sequenced: sequenced(raw.sequence, raw.sequence_number)?,
     })
+}
+
+/// The length of a run, whose ids must not overflow.
+fn count(first_id: U64, more: u8) -> Result<usize, Malformed> {
+    let count = usize::from(more) + 1;
+    first_id.get().checked_add(count as u64).map(|_| count).ok_or(Malformed::Order)
 }
 
 fn sequenced(sequence: U64, sequence_number: U64) -> Result<Option<InLine>, Malformed> {
@@ -338,7 +370,7 @@ fn reply(term: Term, raw: ReplyPart) -> Result<ReplyHead, Malformed> {
         return Err(Malformed::Field("a term in a refusal"));
     }
 
-    Ok(ReplyHead { id: raw.id.get(), index, term, status })
+    Ok(ReplyHead { id: raw.id.get(), count: count(raw.id, raw.more)?, index, term, status })
 }
 
 fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
@@ -346,6 +378,7 @@ fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
     let ReplyHead { index, term, .. } = head;
     let mut rest = body.as_ref();
     let outcome = match head.status {
+        status::APPLIED if !body.is_empty() && !run::is_valid(&body, head.count) => return Err(MISFIT),
         status::APPLIED => {
             let response = body;
             return Ok(Of::Applied { index, term, response });

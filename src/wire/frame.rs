@@ -390,7 +390,8 @@ part!(RequestPart, 32 {
     sequence_number: U64,
     deadline_ms: U32,
     entry_kind: u8,
-    zero: [u8; 3],
+    more: u8,
+    zero: [u8; 2],
 });
 part!(BatchPart, 16 {
     first_id: U64,
@@ -408,7 +409,8 @@ part!(ReplyPart, 24 {
     index: U64,
     status: u8,
     certainty: u8,
-    zero: [u8; 6],
+    more: u8,
+    zero: [u8; 5],
 });
 
 /// A verified frame header.

@@ -166,10 +166,10 @@ fn next_forward(frames: &mut ForwardAssembler, again: &mut Vec<u8>) -> Result<bo
             again.extend_from_slice(&out);
             again.extend_from_slice(&body);
         }
-        Some(ForwardFrame::Reply(id, outcome)) => {
+        Some(ForwardFrame::Reply(ids, outcome)) => {
             let limits = FrameLimits::default();
             let mut out = BytesMut::new();
-            let body = encode_reply(id, outcome, &limits, &mut out);
+            let body = encode_reply(ids, outcome, &limits, &mut out);
             again.extend_from_slice(&out);
             again.extend_from_slice(&body);
         }

@@ -21,6 +21,7 @@ const EXTENSION_LZ4: u8 = 1;
 const EXTENSION_FORWARD_BATCHES: u8 = 2;
 /// It is among the extensions, because 0.1.13 refuses a hello with an unknown flag.
 const ABSTAINS: u8 = 4;
+const EXTENSION_FORWARD_RUNS: u8 = 8;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -164,6 +165,7 @@ impl Hello {
             extensions: Extensions {
                 lz4: bits & EXTENSION_LZ4 != 0,
                 forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
+                forward_runs: bits & EXTENSION_FORWARD_RUNS != 0,
             },
         })
     }
@@ -176,6 +178,7 @@ impl Hello {
         let len = size_of::<Raw>() + 4 + peer.len() + client.len();
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
             | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES)
+            | (u8::from(self.extensions.forward_runs) * EXTENSION_FORWARD_RUNS)
             | (u8::from(facts.abstains) * ABSTAINS);
         let extensions = (bits != 0 && extensions_fit(facts)).then_some(bits);
         let len = len + extensions.as_slice().len();

@@ -34,6 +34,8 @@ impl Totals {
         all.sessions += report.sessions;
         all.sessions_expired += report.sessions_expired;
         all.session_acked += report.session_acked;
+        all.rounds += report.rounds;
+        all.joined += report.joined;
         all.session_repeats += report.session_repeats;
         all.repairs += report.repairs;
         all.rejoined += report.rejoined;
@@ -50,6 +52,7 @@ impl Totals {
         println!(
             "proposed {}, answered {}, unknown {}, read by quorum {}, by lease {}, snapshots {}, \
              installed {}, sessions {}, expired {}, answered in sessions {}, sent again {}, \
+             rounds of batches {}, joined a run {}, \
              logs repaired {}, rejoined {}, committed {}, elections {}, disks read back {}",
             report.proposed,
             report.acked,
@@ -62,6 +65,8 @@ impl Totals {
             report.sessions_expired,
             report.session_acked,
             report.session_repeats,
+            report.rounds,
+            report.joined,
             report.repairs,
             report.rejoined,
             report.committed,

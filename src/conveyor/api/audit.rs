@@ -7,7 +7,7 @@ use tonic::Status;
 use crate::error::ProposeError;
 use crate::grpc::details::certainty;
 use crate::grpc::server::audit::{Audit, Origin};
-use crate::node::handle::pipeline::IndexedOutcome;
+use crate::node::proposal::pipeline_reply::IndexedOutcome;
 use crate::proto::Certainty;
 use crate::router::{Outcome, RouterCommand, RouterResponse};
 

@@ -4,7 +4,8 @@ use rustc_hash::FxHashMap;
 
 use super::call_stream::InFlight;
 use crate::node::handle::intake::{Encoded, deadline_class};
-use crate::node::handle::pipeline::{IndexedOutcome, IndexedOutcomes, UntypedPipeline};
+use crate::node::handle::pipeline::UntypedPipeline;
+use crate::node::proposal::pipeline_reply::{IndexedOutcome, OutcomeReceiver};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::{AnyNode, InSession, PipelineTicket, ProposeOptions};
 
@@ -35,9 +36,7 @@ struct Waiting<T> {
 /// Proposes commands in order, and keeps a `T` for each until its outcome is known.
 pub(crate) struct Proposals<T> {
     pipeline: UntypedPipeline,
-    outcomes: IndexedOutcomes,
-    /// Empty between calls. It is kept for its capacity.
-    received: Vec<(u64, IndexedOutcome)>,
+    outcomes: OutcomeReceiver,
     /// By ticket.
     waiting: FxHashMap<u64, Waiting<T>>,
     /// The sum of their lengths.
@@ -49,16 +48,8 @@ pub(crate) struct Proposals<T> {
 
 impl<T> Proposals<T> {
     pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
-        let (pipeline, outcomes) = UntypedPipeline::indexed(node, proposer);
-        Self {
-            pipeline,
-            outcomes,
-            received: Vec::new(),
-            waiting: FxHashMap::default(),
-            bytes: 0,
-            patient: 0,
-            last_ticket: 0,
-        }
+        let (pipeline, outcomes) = UntypedPipeline::new(node, proposer);
+        Self { pipeline, outcomes, waiting: FxHashMap::default(), bytes: 0, patient: 0, last_ticket: 0 }
     }
 
     /// Proposes a command. At a follower this may wait for room to forward it.
@@ -84,14 +75,14 @@ impl<T> Proposals<T> {
 
     /// Waits for outcomes, and passes each to `answer`. It is cancel safe.
     pub(crate) async fn finish(&mut self, mut answer: impl FnMut(T, IndexedOutcome)) {
-        self.outcomes.recv_many(&mut self.received, RECEIVE_BATCH).await;
-        for (ticket, outcome) in self.received.drain(..) {
+        let take = |ticket, outcome| {
             if let Some(waiting) = self.waiting.remove(&ticket) {
                 self.bytes -= waiting.bytes;
                 self.patient -= usize::from(waiting.is_patient);
                 answer(waiting.call, outcome);
             }
-        }
+        };
+        self.outcomes.receive(RECEIVE_BATCH, take).await;
     }
 
     pub(crate) fn in_flight(&self) -> InFlight {

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tonic::{Request, Response, Status};
 
 use crate::node::handle::intake::{Encoded, Handling, Intake};
-use crate::node::handle::pipeline::IndexedOutcome;
 use crate::node::panics::guarded;
+use crate::node::proposal::pipeline_reply::IndexedOutcome;
 use crate::node::{AnyNode, InSession, Untyped};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;

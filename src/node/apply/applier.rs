@@ -24,7 +24,7 @@ use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, entries_in};
 use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
-use crate::node::proposal::pending::{Outcome, PendingProposal};
+use crate::node::proposal::pending::{Outcome, PendingProposal, unknown};
 use crate::node::proposal::trace::{self, Trace};
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{Changes, Frozen, StateMachine, StoreError, replaying};
@@ -241,15 +241,14 @@ impl<S: StateMachine> Applier<S> {
         // An outcome is large, and `Peekable` would copy each several times.
         let outcomes = &mut self.outcomes;
         for proposal in self.answered.drain(..) {
-            let at = proposal.id;
-            // The proposals of earlier outcomes have expired, or were forwarded.
-            while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
-                others.push(other);
-            }
-            match outcomes.pop_front_if(|(id, _)| *id == at) {
-                Some((_, outcome)) => proposal.answer_with(outcome, |answer| to_peers.push(answer)),
-                None => proposal.abandon(),
-            }
+            let outcome_of = |at: LogId| {
+                // The proposals of earlier outcomes have expired, or were forwarded.
+                while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
+                    others.push(other);
+                }
+                outcomes.pop_front_if(|(id, _)| *id == at).map_or_else(|| Err(unknown(at)), |(_, outcome)| outcome)
+            };
+            proposal.answer_with(outcome_of, |answer| to_peers.push(answer));
         }
 
         if !to_peers.is_empty() {

@@ -21,7 +21,7 @@ use crate::node::proposal::envelope::is_large;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
-use crate::types::{Limit, LogId, LogIndex, Micros};
+use crate::types::{Limit, LogId, LogIndex, Micros, run};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
@@ -30,7 +30,10 @@ use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
 pub(super) struct Proposals {
-    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
+    /// Proposals that were decoded in this turn. They come before this node's new ones.
+    decoded: Vec<PendingProposal>,
+    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer. Each has
+    /// one entry, since the rules of overload decide command by command.
     pub(super) queued: VecDeque<PendingProposal>,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
@@ -62,6 +65,7 @@ pub(super) struct Uncommitted {
 impl Proposals {
     pub(super) fn new(budgets: &Budgets) -> Self {
         Self {
+            decoded: Vec::new(),
             queued: VecDeque::new(),
             queued_deadline: Micros::MAX,
             queue_limit: budgets.queued,
@@ -81,6 +85,7 @@ impl Proposals {
     /// What is in use, by name. The pattern has no `..`, so that a new field has to be considered here.
     pub(super) fn in_use(&self) -> [Used; 7] {
         let Self {
+            decoded,
             queued,
             queued_deadline: _,
             queue_limit: _,
@@ -97,7 +102,7 @@ impl Proposals {
         } = self;
         let sequences = peer_streams.held();
         [
-            ("proposals that wait for room", queued.len()),
+            ("proposals that wait for room", decoded.len() + queued.len()),
             ("proposals that wait to be decoded", decoding.held()),
             ("sequences of other nodes that proposals wait in", sequences),
             ("records of forwarded commands", labels.held()),
@@ -118,7 +123,7 @@ impl Proposals {
     }
 
     fn queue_all(&mut self, proposals: &mut Vec<PendingProposal>) {
-        for proposal in proposals.drain(..) {
+        for proposal in proposals.drain(..).flat_map(PendingProposal::singles) {
             self.queue(proposal);
         }
     }
@@ -127,7 +132,7 @@ impl Proposals {
         self.queued.iter().map(PendingProposal::frame_len).sum()
     }
 
-    pub(super) fn queue(&mut self, proposal: PendingProposal) {
+    fn queue(&mut self, proposal: PendingProposal) {
         let exceeds_bytes = is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit;
         if exceeds_bytes || self.queued.len() >= self.queue_limit {
             return proposal.answer(Err(Limit::Queue.reached()));
@@ -183,7 +188,7 @@ impl Proposals {
         proposals: &mut Vec<PendingProposal>,
         entries: &mut Vec<NewEntry>,
     ) {
-        let count = proposals.len() as u64;
+        let count = entries_of(proposals) as u64;
         context.metrics.batches.record(count as f64);
 
         let mut bytes = 0;
@@ -194,9 +199,12 @@ impl Proposals {
             if let Some(trace) = &mut proposal.trace {
                 traces.appending(trace, term, index);
             }
-            index += 1;
+            index += proposal.count as u64;
             bytes += proposal.frame_len();
-            entries.push(NewEntry { kind: proposal.kind, time_us, payload: std::mem::take(&mut proposal.payload) });
+            for left in (1..=proposal.count).rev() {
+                let payload = run::split_to(&mut proposal.payload, left, 1);
+                entries.push(NewEntry { kind: proposal.kind, time_us, payload });
+            }
             proposal
         });
         context.pending.add(appended);
@@ -204,6 +212,10 @@ impl Proposals {
         self.uncommitted.push_back(Uncommitted { last: first + count - 1, bytes, appended: now.mono });
         self.uncommitted_bytes += bytes;
     }
+}
+
+fn entries_of(proposals: &[PendingProposal]) -> usize {
+    proposals.iter().map(|proposal| proposal.count).sum()
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -215,6 +227,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(work) = work {
             self.snapshots.note_apply_time(work.took, applied);
         }
+
+        let decoded = &mut self.proposals.decoded;
+        if !decoded.is_empty() {
+            decoded.append(proposals);
+            std::mem::swap(decoded, proposals);
+        }
         let holds = self.route_proposals(now, applied, proposals);
         self.proposals.admission.set_hold(holds, applied);
     }
@@ -225,7 +243,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return false;
         }
 
-        let waiting = self.proposals.queued.len() + proposals.len();
+        let waiting = self.proposals.queued.len() + entries_of(proposals);
         self.proposals.most_queued = self.proposals.most_queued.max(waiting);
 
         if !self.core.is_leader() || self.stopping || self.failure.is_some() {
@@ -356,7 +374,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
 
         if !proposals.is_empty() {
-            let count = proposals.len() as u32;
+            let count = entries_of(proposals) as u32;
             self.step(now, Input::Propose { count }, Cause::Proposals(proposals));
         }
     }

@@ -1,9 +1,10 @@
 //! Pipelines: many commands in flight, in order, whose outcomes arrive on one channel.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::{AnyNode, DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
@@ -11,16 +12,11 @@ use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::node::DefaultStateMachine;
 use crate::node::proposal::envelope::InSession;
+use crate::node::proposal::open_runs::PipelineCommand;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
-use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::node::proposal::pipeline_reply::{OutcomeSink, PipelineReply};
+use crate::node::proposal::pipeline_reply::{self, IndexedOutcome, OutcomeReceiver, OutcomeSink};
 use crate::node::proposal::proposer::Proposer;
-#[cfg(feature = "grpc")]
-use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::EntryKind;
-#[cfg(feature = "grpc")]
-use crate::types::LogIndex;
 
 /// Payload bytes for each permit of `NodeContext::forward_permits`, so that the permits limit both number and bytes.
 const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
@@ -35,7 +31,7 @@ pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
 /// A [`Pipeline`] for the encoded commands of any state machine.
 pub(crate) struct UntypedPipeline {
     node: AnyNode,
-    outcomes: Arc<dyn OutcomeSink>,
+    sink: Arc<OutcomeSink>,
     stream: Arc<OrderedStream>,
     proposer: Proposer,
 }
@@ -46,31 +42,13 @@ impl std::fmt::Debug for UntypedPipeline {
     }
 }
 
-/// The index and response of a command of any state machine.
-#[cfg(feature = "grpc")]
-pub(crate) type IndexedOutcome = Result<(LogIndex, AnyResponse), ProposeError>;
-/// Receives such outcomes, each with its ticket.
-#[cfg(feature = "grpc")]
-pub(crate) type IndexedOutcomes = mpsc::UnboundedReceiver<(u64, IndexedOutcome)>;
-
-#[cfg(feature = "grpc")]
-struct IndexedSink(mpsc::UnboundedSender<(u64, IndexedOutcome)>);
-
-#[cfg(feature = "grpc")]
-impl OutcomeSink for IndexedSink {
-    fn deliver(&self, ticket: u64, index: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
-        let outcome = outcome.map(|response| (index, response));
-        // The pipeline's receiver may be gone.
-        let _ = self.0.send((ticket, outcome));
-    }
-}
-
 type Outcome<S> = Result<<S as StateMachine>::Response, ProposeError>;
 
 /// The outcomes of a [`Pipeline`]'s commands, each with the ticket that it was submitted with.
 #[derive(Debug)]
 pub struct Outcomes<S: StateMachine = DefaultStateMachine> {
-    outcomes: mpsc::UnboundedReceiver<(u64, Outcome<S>)>,
+    receiver: OutcomeReceiver,
+    machine: PhantomData<fn() -> S>,
 }
 
 /// One command in a pipeline.
@@ -113,11 +91,8 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
-        let proposer = Proposer::new_pipeline();
-        let (sender, outcomes) = mpsc::unbounded_channel::<(u64, Outcome<S>)>();
-        let pipeline =
-            Pipeline { node: self.clone(), untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender), proposer) };
-        (pipeline, Outcomes { outcomes })
+        let (untyped, receiver) = UntypedPipeline::new(self.untyped(), Proposer::new_pipeline());
+        (Pipeline { node: self.clone(), untyped }, Outcomes { receiver, machine: PhantomData })
     }
 }
 
@@ -151,15 +126,9 @@ impl<S: StateMachine> Pipeline<S> {
 }
 
 impl UntypedPipeline {
-    fn new(node: AnyNode, outcomes: Arc<dyn OutcomeSink>, proposer: Proposer) -> Self {
-        Self { node, outcomes, stream: Arc::default(), proposer }
-    }
-
-    /// Opens a pipeline whose outcomes have the indexes of their commands.
-    #[cfg(feature = "grpc")]
-    pub(crate) fn indexed(node: AnyNode, proposer: Proposer) -> (Self, IndexedOutcomes) {
-        let (sender, outcomes) = mpsc::unbounded_channel();
-        (Self::new(node, Arc::new(IndexedSink(sender)), proposer), outcomes)
+    pub(crate) fn new(node: AnyNode, proposer: Proposer) -> (Self, OutcomeReceiver) {
+        let (sink, receiver) = pipeline_reply::channel(Some(Arc::clone(&node.context().proposal_metrics)));
+        (Self { node, sink, stream: Arc::default(), proposer }, receiver)
     }
 
     /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind).
@@ -178,10 +147,15 @@ impl UntypedPipeline {
         }
 
         let len = payload.as_ref().map_or(0, Bytes::len);
+        let needed = len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32;
+        let permits = || Arc::clone(&self.node.context().forward_permits);
+        if let Ok(permit) = permits().try_acquire_many_owned(needed) {
+            return self.propose(at, kind, payload, options, Some(permit), awaits_local_apply);
+        }
+
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + timeout.min(FOREVER);
-        let permits = Arc::clone(&self.node.context().forward_permits);
-        let permit = permits.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32);
+        let permit = permits().acquire_many_owned(needed);
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await.ok().and_then(Result::ok);
 
@@ -206,20 +180,23 @@ impl UntypedPipeline {
 
         let context = self.node.context();
         let timer = context.time_proposal(kind);
-        let trace = timer.trace();
-        let outcomes = Arc::clone(&self.outcomes);
-        let metrics = Arc::clone(&context.proposal_metrics);
-        let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
+        let mut command = PipelineCommand {
+            sink: &self.sink,
+            stream: (!at.unordered).then_some(&self.stream),
+            proposer: self.proposer,
+            ticket: at.ticket,
+            payload,
+            deadline: timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE)),
+            forward: options.forward,
+            awaits_local_apply,
+            timer,
+            permit,
+        };
+        if invalid.is_none() && context.inbox.join_run(&mut command, context.options.budgets.queued) {
+            return;
+        }
 
-        let deadline = self.node.deadline(options);
-        let reply = Reply::Pipeline(reply);
-        let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
-        proposal.proposer = self.proposer;
-        proposal.forward = options.forward;
-        proposal.awaits_local_apply = awaits_local_apply;
-        proposal.trace = trace;
-        proposal.position = (!at.unordered).then(|| StreamPosition::next_of(&self.stream));
-
+        let proposal = command.into_proposal();
         if proposal.position.as_ref().is_some_and(StreamPosition::is_overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         } else if let Some(error) = invalid {
@@ -242,6 +219,9 @@ impl<S: StateMachine> Outcomes<S> {
     ///
     /// It is cancel safe: if the future is dropped, as in `tokio::select!`, no outcome has been taken.
     pub async fn receive(&mut self, into: &mut Vec<(u64, Outcome<S>)>, limit: usize) -> usize {
-        self.outcomes.recv_many(into, limit).await
+        let push = |ticket, outcome: IndexedOutcome| {
+            into.push((ticket, outcome.map(|(_, response)| response.into_typed())));
+        };
+        self.receiver.receive(limit, push).await
     }
 }

@@ -101,7 +101,7 @@ impl<S> RaftNode<S> {
         let mut proposal = Some(proposal);
         let queued = leads.and_then(|()| {
             context.inbox.enqueue(|queues| {
-                if queues.proposals.len() >= context.options.budgets.queued {
+                if queues.proposed() >= context.options.budgets.queued {
                     return Err(Limit::Queue.reached());
                 }
                 queues.proposals.extend(proposal.take());
@@ -124,7 +124,7 @@ impl<S> RaftNode<S> {
         let context = self.context();
         if self.check_leader(proposals.iter().all(|proposal| proposal.forward)).is_ok() {
             context.inbox.enqueue(|queues| {
-                if queues.proposals.len() + proposals.len() <= context.options.budgets.queued {
+                if queues.proposed() + proposals.len() <= context.options.budgets.queued {
                     queues.proposals.append(proposals);
                 }
             });

@@ -2,12 +2,13 @@
 //! counts thousands of proposals a second.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
 
 use crate::error::ProposeError;
 use crate::labels::NodeLabels;
-use crate::node::clock::Clock;
+use crate::node::clock::{self, Clock};
 use crate::node::panics::guarded;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::proposal::trace::{self, PortableSpan, Trace};
@@ -36,7 +37,7 @@ const OUTCOMES: [&str; 12] = [
 ];
 
 /// The position of an outcome in [`OUTCOMES`].
-fn label<R>(result: &Result<R, ProposeError>, kind: fn(&R) -> ResponseKind) -> usize {
+fn label<R>(result: Result<&R, &ProposeError>, kind: fn(&R) -> ResponseKind) -> usize {
     match result {
         Ok(response) => match guarded("response_kind", || kind(response)).unwrap_or(ResponseKind::Applied) {
             ResponseKind::Applied => 0,
@@ -112,13 +113,27 @@ impl ProposalMetrics {
         result: &Result<R, ProposeError>,
         kind: fn(&R) -> ResponseKind,
     ) {
-        self.record(timer, label(result, kind));
+        self.record(timer, timer.command, label(result.as_ref(), kind), 1);
     }
 
-    fn record(&self, timer: &ProposalTimer, outcome: usize) {
+    /// Counts the outcomes of a run, each with the kind of its command. Equal ones in a row are counted at once.
+    pub(crate) fn finish_run<'a>(
+        &self,
+        timer: &ProposalTimer,
+        outcomes: impl Iterator<Item = (usize, Result<&'a AnyResponse, &'a ProposeError>)>,
+    ) {
+        let mut series =
+            outcomes.map(|(command, result)| (command, label(result, self.machine.response_kind))).peekable();
+        while let Some((command, outcome)) = series.next() {
+            let equal = std::iter::from_fn(|| series.next_if_eq(&(command, outcome))).count();
+            self.record(timer, command, outcome, 1 + equal);
+        }
+    }
+
+    fn record(&self, timer: &ProposalTimer, command: usize, outcome: usize, times: usize) {
         let took = self.clock.now().saturating_sub(timer.started);
-        self.duration.record(took as f64 / 1e6);
-        self.count(timer.command, outcome);
+        self.duration.record_many(took as f64 / 1e6, times);
+        self.count(command, outcome, times);
         if let Some(span) = &timer.span {
             span.record("outcome", OUTCOMES[outcome]);
         }
@@ -128,7 +143,7 @@ impl ProposalMetrics {
         self.machine.commands.iter().chain(&SYSTEM).nth(command).copied().unwrap_or_default()
     }
 
-    fn count(&self, command: usize, outcome: usize) {
+    fn count(&self, command: usize, outcome: usize, times: usize) {
         let nth = command * OUTCOMES.len() + outcome;
         let Some(counter) = self.counts.get(nth) else {
             return;
@@ -137,12 +152,12 @@ impl ProposalMetrics {
             let more = [("command", self.name(command)), ("outcome", OUTCOMES[outcome])];
             counter!(PROPOSE_NAMES[0], &self.node.with(&more))
         };
-        counter.get_or_init(make).increment(1);
+        counter.get_or_init(make).increment(times as u64);
     }
 }
 
 /// Measures one proposal.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ProposalTimer {
     started: Micros,
     command: usize,
@@ -151,6 +166,25 @@ pub(crate) struct ProposalTimer {
 }
 
 impl ProposalTimer {
+    /// The [kind](crate::StateMachine::command_kind) of the command.
+    pub(crate) fn command(&self) -> usize {
+        self.command
+    }
+
+    /// When `timeout` has passed since its start, on the driver's clock.
+    pub(crate) fn after(&self, timeout: Duration) -> Micros {
+        clock::after(self.started, timeout)
+    }
+
+    pub(crate) fn is_traced(&self) -> bool {
+        self.span.is_some()
+    }
+
+    /// A timer with the same start, and without a span.
+    pub(crate) fn untraced(&self) -> Self {
+        Self { span: None, ..*self }
+    }
+
     /// The trace that goes along with the proposal, if it is traced.
     pub(crate) fn trace(&self) -> Option<Box<Trace>> {
         self.span.as_deref().map(Trace::begin)
@@ -185,7 +219,7 @@ mod tests {
             (Err(ProposeError::ShuttingDown), "shutting_down"),
             (Err(ProposeError::Failed(String::new())), "failed"),
         ] {
-            assert_eq!(OUTCOMES[label(&result, kind)], name);
+            assert_eq!(OUTCOMES[label(result.as_ref(), kind)], name);
         }
     }
 

@@ -63,16 +63,22 @@ pub(crate) fn seal(session: Option<InSession>, out: &mut Vec<u8>) {
 ///
 /// # Errors
 /// If a newer release wrote the payload.
+#[inline]
 pub(crate) fn open(payload: &[u8]) -> Result<(Option<InSession>, &[u8]), CommandError> {
     let read = match payload.split_first_chunk::<LEN>() {
         Some(([VERSION, PLAIN], command)) => Some((None, command)),
         Some(([VERSION, IN_SESSION], rest)) => in_session(rest),
         _ => None,
     };
-    read.ok_or_else(|| CommandError {
+    read.ok_or_else(unknown_envelope)
+}
+
+#[cold]
+fn unknown_envelope() -> CommandError {
+    CommandError {
         field: "envelope".to_owned(),
         why: "unknown version or flags: written by a newer release".to_owned(),
-    })
+    }
 }
 
 /// The command in the payload of a command entry, for tools that read a log.
@@ -83,6 +89,7 @@ pub fn decode_command<S: StateMachine>(payload: &[u8]) -> Result<S::Command, Com
     S::decode(open(payload)?.1)
 }
 
+#[inline]
 fn in_session(rest: &[u8]) -> Option<(Option<InSession>, &[u8])> {
     let (words, command) = rest.split_first_chunk::<SESSION_LEN>()?;
     let (words, _) = words.as_chunks::<8>();

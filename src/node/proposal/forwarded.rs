@@ -17,7 +17,7 @@ use crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
 use crate::error::ProposeError;
 use crate::network::ForwardOutcome;
 use crate::node::untyped::response::AnyResponse;
-use crate::types::{EntryKind, LogId, LogIndex, Micros};
+use crate::types::{EntryKind, LogId, LogIndex, Micros, run};
 
 /// Outcomes that are kept at most, if the leader's answers are slow.
 const KEPT: usize = 1 << 17;
@@ -28,6 +28,13 @@ pub(crate) struct Ticket {
     /// The proposal's entry comes after this index.
     after: LogIndex,
     bytes: usize,
+}
+
+impl Ticket {
+    /// The ticket of a part that is split off the run. The last part keeps all bytes.
+    pub(crate) fn of_part(self) -> Self {
+        Self { bytes: 0, ..self }
+    }
 }
 
 /// A forwarded proposal with the leader's answer.
@@ -48,12 +55,14 @@ pub(crate) struct ForwardedProposals {
 }
 
 struct Inner {
-    /// The number of proposals without the leader's answer, by [`Ticket::after`].
+    /// The number of commands without the leader's answer, by [`Ticket::after`].
     sent: BTreeMap<LogIndex, usize>,
     sent_count: usize,
     sent_bytes: usize,
-    /// The proposals that wait for the applier, in the order of the log, each with the leader's response.
+    /// The proposals that wait for the applier, in the order of the log, each with the leader's responses.
     waiting: VecDeque<(Box<PendingProposal>, Bytes)>,
+    /// Their commands.
+    waiting_count: usize,
     /// Bytes of those responses.
     response_bytes: usize,
     /// No deadline of a waiting proposal is earlier.
@@ -76,6 +85,7 @@ impl ForwardedProposals {
                 sent_count: 0,
                 sent_bytes: 0,
                 waiting: VecDeque::new(),
+                waiting_count: 0,
                 response_bytes: 0,
                 next_deadline: Micros::MAX,
                 outcomes: VecDeque::new(),
@@ -101,6 +111,7 @@ impl ForwardedProposals {
             inner.next_deadline = Micros::MAX;
         }
         if inner.stopped {
+            inner.waiting_count = 0;
             inner.response_bytes = 0;
             for (proposal, _) in inner.waiting.drain(..) {
                 proposal.answer(Err(ProposeError::AnswerNotKept));
@@ -117,16 +128,19 @@ impl ForwardedProposals {
         result
     }
 
-    /// Registers a proposal of `bytes` that is about to be sent, unless that would exceed a count or bytes in `limit`.
-    pub(crate) fn sending(&self, bytes: usize, limit: Option<(usize, usize)>) -> Option<Ticket> {
+    /// Whether `count` further commands with `bytes` in all are within the count and the bytes of `limit`.
+    pub(crate) fn has_room(&self, count: usize, bytes: usize, limit: (usize, usize)) -> bool {
+        lock(&self.inner).has_room(count, bytes, limit)
+    }
+
+    /// Registers a run that is about to be sent, unless it has no [room](Self::has_room).
+    pub(crate) fn sending(&self, count: usize, bytes: usize, limit: Option<(usize, usize)>) -> Option<Ticket> {
         let inner = &mut *lock(&self.inner);
-        let count = inner.sent_count + inner.waiting.len();
-        let is_full = |(most, most_bytes)| count >= most || inner.sent_bytes + bytes > most_bytes;
-        if count > 0 && limit.is_some_and(is_full) {
+        if limit.is_some_and(|limit| !inner.has_room(count, bytes, limit)) {
             return None;
         }
-        *inner.sent.entry(inner.applied).or_default() += 1;
-        inner.sent_count += 1;
+        *inner.sent.entry(inner.applied).or_default() += count;
+        inner.sent_count += count;
         inner.sent_bytes += bytes;
         self.any.store(!inner.stopped, Ordering::Relaxed);
         let after = inner.applied;
@@ -161,6 +175,7 @@ impl ForwardedProposals {
         self.change(|inner| {
             if now >= inner.next_deadline {
                 inner.next_deadline = Micros::MAX;
+                inner.waiting_count = 0;
                 inner.response_bytes = 0;
                 for (proposal, response) in std::mem::take(&mut inner.waiting) {
                     if proposal.deadline > now {
@@ -176,23 +191,29 @@ impl ForwardedProposals {
 }
 
 impl Inner {
-    /// Answers the proposal or lets it wait for the applier. Returns its entry if the leader has applied it.
+    /// A single command always fits.
+    fn has_room(&self, count: usize, bytes: usize, (most, most_bytes): (usize, usize)) -> bool {
+        let count = self.sent_count + self.waiting_count + count;
+        count == 1 || (count <= most && self.sent_bytes + bytes <= most_bytes)
+    }
+
+    /// Answers the proposal or lets it wait for the applier. Returns its last entry if the leader has applied it.
     fn take_answer(&mut self, answer: LeaderAnswer) -> Option<LogId> {
         let ticket = answer.ticket;
         let mut proposal = answer.proposal;
         match self.sent.get_mut(&ticket.after) {
-            Some(count) if *count > 1 => *count -= 1,
+            Some(count) if *count > proposal.count => *count -= proposal.count,
             _ => drop(self.sent.remove(&ticket.after)),
         }
-        self.sent_count -= 1;
+        self.sent_count -= proposal.count;
         self.sent_bytes -= ticket.bytes;
 
         let ForwardOutcome::Applied { index, term, response } = answer.outcome else {
             proposal.answer(Err(answer.outcome.into()));
             return None;
         };
-        let id = LogId::new(term, index);
-        proposal.id = id;
+        proposal.id = LogId::new(term, index);
+        let last = LogId::new(term, index + proposal.count as u64 - 1);
         // The proposal's stream may move to another leader, since the entry is in the log.
         if let Some(position) = proposal.position.take() {
             position.settle(true);
@@ -200,14 +221,35 @@ impl Inner {
 
         if proposal.kind != EntryKind::Command {
             proposal.answer(Ok(None));
-        } else if !proposal.awaits_local_apply
-            && let Some(response) = self.read(&response)
-        {
-            proposal.answer(Ok(Some(response)));
-        } else {
+        } else if proposal.awaits_local_apply {
             self.wait(proposal, response);
+        } else {
+            self.relay(proposal, response);
         }
-        Some(id)
+        Some(last)
+    }
+
+    /// Passes on those of the leader's responses that can be read. The other commands wait for the applier.
+    fn relay(&mut self, mut proposal: Box<PendingProposal>, mut responses: Bytes) {
+        loop {
+            let count = proposal.count;
+            let readable = run::items(&responses, count).map_while(|response| self.read(response));
+            let mut read = Vec::from_iter(readable).into_iter();
+            let front = read.len().max(1);
+            let leaders = run::split_to(&mut responses, count, front);
+            let (part, later) =
+                if front < count { (Box::new(proposal.split_to(front)), Some(proposal)) } else { (proposal, None) };
+
+            if read.len() > 0 {
+                part.answer_each(|_| Ok(read.next()));
+            } else {
+                self.wait(part, leaders);
+            }
+            match later {
+                Some(later) => proposal = later,
+                None => return,
+            }
+        }
     }
 
     /// The leader sends no bytes for a response that has no encoding, or for which it has no room.
@@ -221,6 +263,7 @@ impl Inner {
         if self.response_bytes + response.len() > MAX_FORWARD_RESPONSE_BYTES {
             response = Bytes::new();
         }
+        self.waiting_count += proposal.count;
         self.response_bytes += response.len();
         self.next_deadline = self.next_deadline.min(proposal.deadline);
         let index = proposal.id.index;
@@ -245,12 +288,29 @@ impl Inner {
     fn answer_applied(&mut self) {
         let applied = self.applied;
         let is_applied = |(proposal, _): &mut (Box<PendingProposal>, Bytes)| proposal.id.index <= applied;
-        while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
-            self.response_bytes -= response.len();
-            let own = self.take_outcome(proposal.id.index);
-            let leaders = || self.read(&response).map(Some).ok_or(ProposeError::AnswerNotKept);
-            proposal.answer(own.unwrap_or_else(leaders));
+        while let Some((mut proposal, mut responses)) = self.waiting.pop_front_if(is_applied) {
+            let count = proposal.count;
+            self.waiting_count -= count;
+            self.response_bytes -= responses.len();
+            match proposal.split_through(applied) {
+                Some(front) => {
+                    let leaders = run::split_to(&mut responses, count, front.count);
+                    self.answer(front, &leaders);
+                    self.wait(proposal, responses);
+                }
+                None => self.answer(*proposal, &responses),
+            }
         }
+    }
+
+    /// Answers commands that are applied here with this node's outcomes, or else with the leader's responses.
+    fn answer(&mut self, proposal: PendingProposal, responses: &[u8]) {
+        let mut responses = run::items(responses, proposal.count);
+        proposal.answer_each(|id| {
+            let response = responses.next().unwrap_or_default();
+            let own = self.take_outcome(id.index);
+            own.unwrap_or_else(|| self.read(response).map(Some).ok_or(ProposeError::AnswerNotKept))
+        });
     }
 }
 
@@ -258,7 +318,7 @@ impl Inner {
 impl ForwardedProposals {
     /// The ticket of a proposal that a test pretends to send.
     pub(crate) fn ticket(&self) -> Ticket {
-        self.sending(1, None).expect("no limit")
+        self.sending(1, 1, None).expect("no limit")
     }
 
     /// As if the leader had named the proposal's entry, without a response.
@@ -345,13 +405,13 @@ mod tests {
     #[test]
     fn what_is_on_its_way_is_bounded_in_number_and_bytes() {
         let (all, limit) = (forwarded(), Some((2, 100)));
-        let large = all.sending(200, limit).expect("one always fits");
-        assert!(all.sending(1, limit).is_none());
+        let large = all.sending(1, 200, limit).expect("one always fits");
+        assert!(all.sending(1, 1, limit).is_none());
         name(&all, large, 1, &[]);
-        assert!(all.sending(100, limit).is_some());
-        assert!(all.sending(0, limit).is_none(), "one waits to be applied");
+        assert!(all.sending(1, 100, limit).is_some());
+        assert!(all.sending(1, 0, limit).is_none(), "one waits to be applied");
         all.applied(1, []);
-        assert!(all.sending(1, limit).is_none() && all.sending(0, limit).is_some());
+        assert!(all.sending(1, 1, limit).is_none() && all.sending(1, 0, limit).is_some());
     }
 
     #[test]

@@ -3,7 +3,9 @@
 pub(crate) mod envelope;
 pub(super) mod forwarded;
 pub(super) mod forwarded_change;
+pub(crate) mod open_runs;
 pub(crate) mod ordering;
+pub(crate) mod peer_reply;
 pub(crate) mod pending;
 pub(crate) mod pipeline_reply;
 pub(crate) mod proposer;

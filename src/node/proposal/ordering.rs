@@ -64,18 +64,36 @@ impl OrderedStream {
     }
 }
 
-/// The position of one proposal in a stream.
+/// The positions of a proposal's commands in a stream.
 #[derive(Debug)]
 pub(crate) struct StreamPosition {
     stream: Arc<OrderedStream>,
+    /// That of the first command.
     position: u64,
+    count: u64,
 }
 
 impl StreamPosition {
     /// The next position of a stream.
     pub(crate) fn next_of(stream: &Arc<OrderedStream>) -> Self {
         let position = stream.next();
-        Self { stream: Arc::clone(stream), position }
+        Self { stream: Arc::clone(stream), position, count: 1 }
+    }
+
+    /// Takes the position behind its last one, if that is the stream's next.
+    pub(crate) fn extend(&mut self) -> bool {
+        let end = self.position + self.count;
+        let is_next = self.stream.next.compare_exchange(end, end + 1, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+        self.count += u64::from(is_next);
+        is_next
+    }
+
+    /// Removes the first `front` positions, and returns them.
+    pub(crate) fn split_to(&mut self, front: usize) -> Self {
+        let first = Self { stream: Arc::clone(&self.stream), position: self.position, count: front as u64 };
+        self.position += first.count;
+        self.count -= first.count;
+        first
     }
 
     /// Whether one before it did not enter the log.
@@ -86,10 +104,14 @@ impl StreamPosition {
     /// The proposal at this position has its answer: `appended` if it certainly entered the log. Else nothing behind it
     /// may.
     pub(crate) fn settle(&self, appended: bool) {
-        if appended {
-            self.stream.answered.fetch_add(1, Ordering::Release);
-        } else {
-            self.stream.break_at(self.position);
+        self.settle_first(if appended { self.count } else { 0 });
+    }
+
+    /// As [`settle`](Self::settle), if only the first `appended` commands certainly entered the log.
+    pub(crate) fn settle_first(&self, appended: u64) {
+        self.stream.answered.fetch_add(appended, Ordering::Release);
+        if appended < self.count {
+            self.stream.break_at(self.position + appended);
         }
     }
 
@@ -163,8 +185,8 @@ impl PeerStreams {
         self.0.values().filter(|stream| Arc::strong_count(stream) > 1).count()
     }
 
-    /// The position of a proposal that `from` forwarded; none if it is not the next of its stream.
-    pub(crate) fn enter(&mut self, from: NodeId, at: InLine) -> Option<StreamPosition> {
+    /// The positions of `count` commands that `from` forwarded; none if they are not the next of their stream.
+    pub(crate) fn enter(&mut self, from: NodeId, at: InLine, count: usize) -> Option<StreamPosition> {
         if at.place == 0 && self.0.len() >= REMEMBERED {
             self.0.retain(|_, stream| Arc::strong_count(stream) > 1);
         }
@@ -177,6 +199,8 @@ impl PeerStreams {
         if stream.next.load(Ordering::Relaxed) != at.place {
             return None;
         }
-        Some(StreamPosition::next_of(stream))
+        let count = count as u64;
+        stream.next.store(at.place + count, Ordering::Relaxed);
+        Some(StreamPosition { stream: Arc::clone(stream), position: at.place, count })
     }
 }

@@ -4,6 +4,9 @@
 //! driver and waits in [`PendingProposals`] until the applier answers it. Each is answered once: with the
 //! response, with "unknown" if leadership or time ran out after the append, or with the reason why it was not
 //! appended.
+//!
+//! A proposal is a [`run`] of commands, which share its bookkeeping but each get an entry and an outcome. Only
+//! pipelines make runs of more than one. A run is split where its commands fare differently.
 
 use std::collections::VecDeque;
 use std::num::NonZero;
@@ -14,27 +17,26 @@ use smallbox::{SmallBox, smallbox};
 use tokio::sync::oneshot;
 
 use super::ordering::StreamPosition;
+use super::peer_reply::{self, PeerAnswer};
 use super::pipeline_reply::PipelineReply;
 use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::trace::Trace;
 use crate::error::ProposeError;
-use crate::network::{ForwardOutcome, ForwardReply};
+use crate::network::ForwardReply;
 use crate::node::proposal::proposer::Proposer;
-use crate::node::proposal::short_bytes::copy_if_short;
 use crate::node::untyped::response::AnyResponse;
-use crate::types::{EntryKind, LogId, LogIndex, Micros};
+use crate::types::{EntryKind, LogId, LogIndex, Micros, run};
 
 /// What became of a proposal. An entry that was applied has a response if it is a command.
 pub(crate) type Outcome<R = AnyResponse> = Result<Option<R>, ProposeError>;
 
-/// The answer to a proposal that another node forwarded, and where it goes.
-pub(crate) type PeerAnswer = (ForwardReply, ForwardOutcome);
-
-/// A command, or an entry of the crate's own, from the call to its answer.
+/// A run of commands, or an entry of the crate's own, from the call to its answer.
 pub(crate) struct PendingProposal {
     pub(crate) kind: EntryKind,
-    /// The entry's payload; moved into the log when it is appended.
+    /// The payloads of its entries; moved into the log when they are appended.
     pub(crate) payload: Bytes,
+    /// How many entries it has.
+    pub(crate) count: usize,
     /// When the caller stops waiting, on the driver's clock.
     pub(crate) deadline: Micros,
     /// The time that was left when an overloaded leader first checked it.
@@ -44,7 +46,7 @@ pub(crate) struct PendingProposal {
     pub(crate) forward: bool,
     /// If it is forwarded: whether the answer waits until this node has applied it, so that its state has the command.
     pub(crate) awaits_local_apply: bool,
-    /// Where it was appended; zero before.
+    /// Where its first entry was appended; zero before.
     pub(crate) id: LogId,
     /// The position of the proposal in its sequence, if it must not overtake others.
     pub(crate) position: Option<StreamPosition>,
@@ -94,6 +96,7 @@ impl PendingProposal {
         Self {
             kind,
             payload,
+            count: 1,
             deadline,
             patience: None,
             proposer: Proposer::Submit,
@@ -118,7 +121,43 @@ impl PendingProposal {
 
     /// Bytes that it takes in the log.
     pub(crate) fn frame_len(&self) -> usize {
-        crate::entry::frame_len(self.payload.len())
+        run::items(&self.payload, self.count).map(|payload| crate::entry::frame_len(payload.len())).sum()
+    }
+
+    /// Removes the first `front` commands of a run, and returns them. At least one remains.
+    pub(crate) fn split_to(&mut self, front: usize) -> Self {
+        let reply = match &mut self.reply {
+            Reply::Pipeline(reply) => Reply::Pipeline(reply.split_to(front)),
+            Reply::Peer(reply, encode) => Reply::Peer(reply.split_to(front), *encode),
+            _ => unreachable!("other replies stand for one entry"),
+        };
+        let first = Self {
+            payload: run::split_to(&mut self.payload, self.count, front),
+            count: front,
+            position: self.position.as_mut().map(|position| position.split_to(front)),
+            trace: None,
+            reply,
+            ..*self
+        };
+
+        self.id = nth_entry(self.id, front as u64);
+        self.count -= front;
+        first
+    }
+
+    /// Splits off the entries up to index `last`, if the run has some of those and later ones too.
+    pub(crate) fn split_through(&mut self, last: LogIndex) -> Option<Self> {
+        let further = last.checked_sub(self.id.index)?;
+        (further < self.count as u64 - 1).then(|| self.split_to(further as usize + 1))
+    }
+
+    /// Returns its commands one by one.
+    pub(crate) fn singles(self) -> impl Iterator<Item = Self> {
+        let mut rest = Some(self);
+        std::iter::from_fn(move || match &mut rest {
+            Some(run) if run.count > 1 => Some(run.split_to(1)),
+            _ => rest.take(),
+        })
     }
 
     /// Whether it is an entry of the crate's own, or a command that the state machine asked for.
@@ -136,29 +175,49 @@ impl PendingProposal {
         matches!(&self.reply, Reply::Pipeline(reply) if reply.has_permit())
     }
 
-    /// Answers the caller. After one that may not be in the log, none of its stream enters it.
-    pub(crate) fn answer(self, outcome: Outcome) {
-        self.answer_with(outcome, |(peer, outcome)| peer.answer(Ok(outcome)));
+    /// Answers the caller. An error holds for all commands of a run.
+    pub(crate) fn answer(self, mut outcome: Outcome) {
+        self.answer_each(|_| outcome.as_mut().map(Option::take).map_err(|error| error.clone()));
     }
 
-    /// Answers the caller. An answer to another node is passed to `to_peer`, which sends it.
-    pub(crate) fn answer_with(self, outcome: Outcome, to_peer: impl FnOnce(PeerAnswer)) {
-        if let Some(position) = &self.position {
-            position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
-        }
+    /// Answers the caller with the outcome of each entry, for which it asks in their order.
+    pub(crate) fn answer_each(self, outcome_of: impl FnMut(LogId) -> Outcome) {
+        self.answer_with(outcome_of, |(peer, outcome)| peer.answer(Ok(outcome)));
+    }
 
-        let id = self.id;
-        let response = |outcome: Outcome| outcome.and_then(|response| response.ok_or_else(|| unknown(id)));
-        match self.reply {
-            Reply::Command(mut caller) => caller.send(response(outcome)),
-            Reply::Indexed(caller) => {
-                drop(caller.send(response(outcome).map(|response| (id.index, response))));
+    /// As [`answer_each`](Self::answer_each). Answers to another node are passed to `to_peer`, which sends them.
+    ///
+    /// After a command that may not be in the log, none of its stream enters it. That holds before the caller hears.
+    pub(crate) fn answer_with(self, mut outcome_of: impl FnMut(LogId) -> Outcome, to_peer: impl FnMut(PeerAnswer)) {
+        let mut asked = 0;
+        let mut appended = 0;
+        let mut next = || {
+            let id = nth_entry(self.id, asked);
+            let outcome = outcome_of(id);
+            if let Some(position) = &self.position {
+                let keeps_order = appended == asked && outcome.as_ref().err().is_none_or(ProposeError::keeps_order);
+                appended += u64::from(keeps_order);
+                if asked + 1 == self.count as u64 {
+                    position.settle_first(appended);
+                }
             }
-            Reply::System(caller) => drop(caller.send(outcome.map(|_| id.index))),
-            Reply::Pipeline(mut pipeline) => pipeline.send(id.index, response(outcome)),
-            Reply::Peer(peer, encode) => to_peer((peer, forward_outcome(id, outcome, encode))),
+            asked += 1;
+            (id, outcome)
+        };
+
+        match self.reply {
+            Reply::Command(mut caller) => caller.send(response(next())),
+            Reply::Indexed(caller) => drop(caller.send(indexed(next()))),
+            Reply::System(caller) => drop(caller.send(next().1.map(|_| self.id.index))),
+            Reply::Pipeline(mut pipeline) => pipeline.send(|| indexed(next())),
+            Reply::Peer(peer, encode) => {
+                let encoded = |(id, outcome): (LogId, Outcome)| {
+                    (id, outcome.map(|response| response.as_ref().map_or_else(Vec::new, encode)))
+                };
+                peer_reply::answer(peer, || encoded(next()), to_peer);
+            }
             Reply::Callback(callback) => {
-                if let Ok(Some(response)) = outcome {
+                if let (_, Ok(Some(response))) = next() {
                     callback(response);
                 }
             }
@@ -167,22 +226,28 @@ impl PendingProposal {
 
     /// Answers that the outcome is unknown.
     pub(crate) fn abandon(self) {
-        let error = unknown(self.id);
-        self.answer(Err(error));
+        self.answer_each(|id| Err(unknown(id)));
     }
 }
 
-fn unknown(id: LogId) -> ProposeError {
+/// The entry of a run's `nth` command. It is zero too if the run is not appended.
+#[inline]
+fn nth_entry(first: LogId, nth: u64) -> LogId {
+    LogId::new(first.term, if first.index == 0 { 0 } else { first.index + nth })
+}
+
+pub(crate) fn unknown(id: LogId) -> ProposeError {
     ProposeError::Unknown { index: id.index, term: id.term }
 }
 
-fn forward_outcome(id: LogId, outcome: Outcome, encode: fn(&AnyResponse) -> Vec<u8>) -> ForwardOutcome {
-    let response = match outcome {
-        Ok(response) => response.map_or_else(Vec::new, |response| encode(&response)),
-        Err(error) => return error.into(),
-    };
-    let response = copy_if_short(&response).unwrap_or_else(|| response.into());
-    ForwardOutcome::Applied { index: id.index, term: id.term, response }
+#[inline]
+fn response((id, outcome): (LogId, Outcome)) -> Result<AnyResponse, ProposeError> {
+    outcome?.ok_or_else(|| unknown(id))
+}
+
+#[inline]
+fn indexed((id, outcome): (LogId, Outcome)) -> Result<(LogIndex, AnyResponse), ProposeError> {
+    Ok((id.index, response((id, outcome))?))
 }
 
 /// The appended proposals in the order of the log. The driver adds and expires them, the applier answers them.
@@ -245,7 +310,7 @@ impl PendingProposals {
     /// Moves those up to index `last` to the end of `into`.
     pub(crate) fn take_through(&self, last: LogIndex, into: &mut VecDeque<PendingProposal>) {
         let mut proposals = self.lock();
-        let count = proposals.partition_point(|proposal| proposal.id.index <= last);
+        let count = split_after(&mut proposals, last);
         into.extend(proposals.drain(..count));
     }
 
@@ -253,7 +318,7 @@ impl PendingProposals {
     pub(crate) fn abandon_after(&self, last: LogIndex) {
         let abandoned = {
             let mut proposals = self.lock();
-            let keep = proposals.partition_point(|proposal| proposal.id.index <= last);
+            let keep = split_after(&mut proposals, last);
             proposals.split_off(keep)
         };
         abandoned.into_iter().for_each(PendingProposal::abandon);
@@ -285,4 +350,13 @@ impl PendingProposals {
 
         expired.into_iter().for_each(PendingProposal::abandon);
     }
+}
+
+/// Makes a run end at index `last`, and returns the number of proposals up to there.
+fn split_after(proposals: &mut VecDeque<PendingProposal>, last: LogIndex) -> usize {
+    let count = proposals.partition_point(|proposal| proposal.id.index <= last);
+    if let Some(front) = count.checked_sub(1).and_then(|nth| proposals[nth].split_through(last)) {
+        proposals.insert(count - 1, front);
+    }
+    count
 }

@@ -1,6 +1,8 @@
-//! The way of an outcome back to its pipeline.
+//! The way of outcomes back to their pipeline. Those of a run travel together.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::vec;
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -10,55 +12,137 @@ use crate::node::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use crate::node::untyped::response::AnyResponse;
 use crate::types::LogIndex;
 
-/// The channel for the outcomes of a pipeline, for any type of response.
-pub(crate) trait OutcomeSink: Send + Sync {
-    /// `index` is that of the command's entry, if it was applied.
-    fn deliver(&self, ticket: u64, index: LogIndex, outcome: Result<AnyResponse, ProposeError>);
+/// The index and response of a command of any state machine.
+pub(crate) type IndexedOutcome = Result<(LogIndex, AnyResponse), ProposeError>;
+
+/// An outcome with the ticket of its command.
+type TicketOutcome = (u64, IndexedOutcome);
+
+/// Where the outcomes of one pipeline go.
+pub(crate) struct OutcomeSink {
+    sender: mpsc::UnboundedSender<Vec<TicketOutcome>>,
+    metrics: Option<Arc<ProposalMetrics>>,
 }
 
-impl<R: Send + 'static> OutcomeSink for mpsc::UnboundedSender<(u64, Result<R, ProposeError>)> {
-    fn deliver(&self, ticket: u64, _: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
-        // The pipeline's receiver may be gone.
-        let _ = self.send((ticket, outcome.map(AnyResponse::into_typed)));
+/// Receives the outcomes of one pipeline.
+pub(crate) struct OutcomeReceiver {
+    receiver: mpsc::UnboundedReceiver<Vec<TicketOutcome>>,
+    /// What is left of the last run. The mutex is never locked, and only makes the receiver `Sync`.
+    rest: Mutex<vec::IntoIter<TicketOutcome>>,
+}
+
+pub(crate) fn channel(metrics: Option<Arc<ProposalMetrics>>) -> (Arc<OutcomeSink>, OutcomeReceiver) {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    (Arc::new(OutcomeSink { sender, metrics }), OutcomeReceiver { receiver, rest: Mutex::default() })
+}
+
+impl std::fmt::Debug for OutcomeReceiver {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OutcomeReceiver").finish_non_exhaustive()
     }
 }
 
-/// Delivers the result of one pipelined command. If dropped first, it reports an unknown outcome.
+impl OutcomeReceiver {
+    /// Waits for outcomes, and passes up to `limit` of them to `take`. Returns their number; 0 once the sink is gone and
+    /// all are taken. It is cancel safe.
+    pub(crate) async fn receive(&mut self, limit: usize, take: impl FnMut(u64, IndexedOutcome)) -> usize {
+        let rest = self.rest.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if limit > 0 && rest.as_slice().is_empty() {
+            *rest = self.receiver.recv().await.unwrap_or_default().into_iter();
+        }
+        self.try_receive(limit, take)
+    }
+
+    /// As [`receive`](Self::receive), without waiting.
+    pub(crate) fn try_receive(&mut self, limit: usize, mut take: impl FnMut(u64, IndexedOutcome)) -> usize {
+        let rest = self.rest.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let mut count = 0;
+        loop {
+            for (ticket, outcome) in rest.take(limit - count) {
+                take(ticket, outcome);
+                count += 1;
+            }
+            if count == limit {
+                return count;
+            }
+
+            // This also frees the last run, so an idle pipeline keeps no buffer.
+            *rest = self.receiver.try_recv().unwrap_or_default().into_iter();
+            if rest.as_slice().is_empty() {
+                return count;
+            }
+        }
+    }
+}
+
+/// Delivers the outcomes of a run. If dropped first, it reports them as unknown.
 pub(crate) struct PipelineReply {
-    ticket: u64,
-    outcomes: Option<Arc<dyn OutcomeSink>>,
-    timer: Option<(Arc<ProposalMetrics>, ProposalTimer)>,
-    /// Held while it may be on its way to the leader.
+    sink: Arc<OutcomeSink>,
+    /// The ticket and the [kind](crate::StateMachine::command_kind) of each command.
+    commands: VecDeque<(u64, usize)>,
+    /// That of the first command.
+    timer: ProposalTimer,
+    /// Held while the commands may be on their way to the leader.
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PipelineReply {
     pub(crate) fn new(
         ticket: u64,
-        outcomes: Arc<dyn OutcomeSink>,
-        timer: Option<(Arc<ProposalMetrics>, ProposalTimer)>,
+        sink: Arc<OutcomeSink>,
+        timer: ProposalTimer,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { ticket, outcomes: Some(outcomes), timer, permit }
+        Self { sink, commands: [(ticket, timer.command())].into(), timer, permit }
     }
 
     pub(crate) fn has_permit(&self) -> bool {
         self.permit.is_some()
     }
 
-    pub(crate) fn send(&mut self, index: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
-        if let Some(outcomes) = self.outcomes.take() {
-            self.permit = None;
-            if let Some((metrics, timer)) = &self.timer {
-                metrics.finish(timer, &outcome);
-            }
-            outcomes.deliver(self.ticket, index, outcome);
+    pub(crate) fn goes_to(&self, sink: &Arc<OutcomeSink>) -> bool {
+        Arc::ptr_eq(&self.sink, sink)
+    }
+
+    /// Adds a command, which has a permit if the others have one.
+    pub(crate) fn push(&mut self, ticket: u64, kind: usize, permit: Option<OwnedSemaphorePermit>) {
+        self.commands.push_back((ticket, kind));
+        if let Some((held, permit)) = self.permit.as_mut().zip(permit) {
+            held.merge(permit);
         }
+    }
+
+    /// Removes the first `front` commands, and returns the reply to them with their share of the permits.
+    pub(crate) fn split_to(&mut self, front: usize) -> Self {
+        let count = self.commands.len();
+        Self {
+            sink: Arc::clone(&self.sink),
+            commands: self.commands.drain(..front).collect(),
+            timer: self.timer.untraced(),
+            permit: self.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() * front / count)),
+        }
+    }
+
+    /// Sends the outcome of each command, which `next` returns in their order.
+    pub(crate) fn send(&mut self, mut next: impl FnMut() -> IndexedOutcome) {
+        let commands = std::mem::take(&mut self.commands);
+        let outcomes: Vec<_> = commands.iter().map(|(ticket, _)| (*ticket, next())).collect();
+        self.permit = None;
+
+        if let Some(metrics) = &self.sink.metrics {
+            let kinds = commands.iter().map(|(_, kind)| *kind);
+            let responses = outcomes.iter().map(|(_, outcome)| outcome.as_ref().map(|(_, response)| response));
+            metrics.finish_run(&self.timer, kinds.zip(responses));
+        }
+        // The pipeline's receiver may be gone.
+        let _ = self.sink.sender.send(outcomes);
     }
 }
 
 impl Drop for PipelineReply {
     fn drop(&mut self) {
-        self.send(0, Err(UNANSWERED));
+        if !self.commands.is_empty() {
+            self.send(|| Err(UNANSWERED));
+        }
     }
 }

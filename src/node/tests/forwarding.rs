@@ -1,22 +1,18 @@
 //! Proposals that followers forward to the leader, over a network in memory.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::drivers::{Answer, Drivers, Journal};
+use super::pipelines::Lined;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::network::{Forward, ForwardReply, NetworkEvent};
 use crate::network::{ForwardOutcome, Forwarded, Unsent};
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::envelope::encode;
-use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
-use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::node::proposal::pipeline_reply::PipelineReply;
+use crate::node::proposal::pending::Reply;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::proto::StatusResponse;
 use crate::types::{EntryKind, LogIndex, NodeId, ReplicaId};
@@ -324,54 +320,6 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     assert_eq!(awaited, [1, 2, 3]);
 }
 
-type Outcomes = BTreeMap<u64, Result<usize, ProposeError>>;
-
-/// Commands in one sequence, and unordered ones, proposed at one node.
-struct Lined {
-    stream: Arc<OrderedStream>,
-    sender: mpsc::UnboundedSender<(u64, Result<usize, ProposeError>)>,
-    receiver: mpsc::UnboundedReceiver<(u64, Result<usize, ProposeError>)>,
-    outcomes: Outcomes,
-}
-
-impl Lined {
-    fn new() -> Self {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        Self { stream: Arc::default(), sender, receiver, outcomes: Outcomes::new() }
-    }
-
-    fn ask(&self, drivers: &Drivers, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
-        let proposal = self.proposal(drivers, ticket, payload, ordered);
-        drivers.submit(to, proposal);
-    }
-
-    fn proposal(&self, drivers: &Drivers, ticket: u64, payload: Bytes, ordered: bool) -> PendingProposal {
-        let reply = PipelineReply::new(ticket, Arc::new(self.sender.clone()), None, None);
-        let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
-        proposal.forward = true;
-        proposal.position = ordered.then(|| StreamPosition::next_of(&self.stream));
-        proposal
-    }
-
-    fn command(&self, drivers: &Drivers, to: NodeId, ticket: u64) {
-        let payload = encode::<Journal>(None, &format!("c{ticket}")).expect("a command");
-        self.ask(drivers, to, ticket, payload, true);
-    }
-
-    fn known(&mut self) -> &Outcomes {
-        while let Ok((ticket, outcome)) = self.receiver.try_recv() {
-            let before = self.outcomes.insert(ticket, outcome);
-            assert!(before.is_none(), "number {ticket} is answered twice");
-        }
-        &self.outcomes
-    }
-
-    /// Of those below `end` that entered the log.
-    fn appended(&self) -> Vec<u64> {
-        self.outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(ticket, _)| *ticket).collect()
-    }
-}
-
 #[test]
 fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let (mut drivers, leader, follower) = started();
@@ -490,7 +438,7 @@ fn an_immediate_refusal_does_not_affect_earlier_proposals() {
     lined.command(&drivers, follower, 0);
     lined.command(&drivers, follower, 1);
     // Refused before the driver has seen those two, as a command that cannot be encoded is.
-    let refused = lined.proposal(&drivers, 2, Bytes::new(), true);
+    let refused = lined.next(&drivers, 2, Bytes::new()).into_proposal();
     refused.answer(Err(ProposeError::Deadline));
     drivers.run(SECOND, |_| false);
     lined.known();

@@ -13,14 +13,14 @@ const HEAD: &str = "3d00180008000000 0000000000000000 0700000000000000 000000000
 /// Returns the frame of a leader's refusal, and the error that a follower makes of it.
 fn forwarded(refusal: ProposeError) -> (String, ProposeError) {
     let mut frame = BytesMut::new();
-    let body = encode_reply(7, refusal.into(), &FrameLimits::default(), &mut frame);
+    let body = encode_reply(7..8, refusal.into(), &FrameLimits::default(), &mut frame);
     frame.extend_from_slice(&body);
     let hex = |word: &[u8]| format!("{:016x}", u64::from_be_bytes(word.try_into().expect("eight bytes")));
     let words = Vec::from_iter(frame.chunks(8).map(hex));
 
     let mut frames = ForwardAssembler::new(LinkClass::Forward, true, FrameLimits::default());
     frames.feed(frame.freeze());
-    let Ok(Some(ForwardFrame::Reply(7, outcome))) = frames.next_frame() else {
+    let Ok(Some(ForwardFrame::Reply(_, outcome))) = frames.next_frame() else {
         panic!("no reply");
     };
     (words.join(" "), outcome.into())

@@ -12,29 +12,29 @@ fn at(number: u64, sequence_number: u64) -> InLine {
 #[test]
 fn a_stream_at_the_leader_takes_positions_in_sequence() {
     let mut streams = PeerStreams::default();
-    assert!(streams.enter(1, at(7, 1)).is_none(), "a stream must begin at position 0");
-    let first = streams.enter(1, at(7, 0)).expect("the first");
-    assert!(streams.enter(1, at(7, 0)).is_none(), "a position must be accepted only once");
-    assert!(streams.enter(1, at(7, 2)).is_none(), "a position after a gap must be refused");
-    let second = streams.enter(1, at(7, 1)).expect("the second");
+    assert!(streams.enter(1, at(7, 1), 1).is_none(), "a stream must begin at position 0");
+    let first = streams.enter(1, at(7, 0), 1).expect("the first");
+    assert!(streams.enter(1, at(7, 0), 1).is_none(), "a position must be accepted only once");
+    assert!(streams.enter(1, at(7, 2), 1).is_none(), "a position after a gap must be refused");
+    let second = streams.enter(1, at(7, 1), 1).expect("the second");
     assert!(!second.is_overtaking());
     first.settle(false);
     assert!(second.is_overtaking() && !first.is_overtaking());
-    assert!(streams.enter(2, at(7, 1)).is_none(), "another node's stream of that number must begin at position 0");
-    let other = streams.enter(2, at(7, 0)).expect("another sequence");
+    assert!(streams.enter(2, at(7, 1), 1).is_none(), "another node's stream of that number must begin at position 0");
+    let other = streams.enter(2, at(7, 0), 1).expect("another sequence");
     assert!(!other.is_overtaking());
 }
 
 #[test]
 fn idle_streams_are_forgotten() {
     let mut streams = PeerStreams::default();
-    let held = streams.enter(1, at(1, 0));
+    let held = streams.enter(1, at(1, 0), 1);
     for number in 2..10 * REMEMBERED as u64 {
-        streams.enter(1, at(number, 0)).expect("another");
+        streams.enter(1, at(number, 0), 1).expect("another");
         assert!(streams.len() <= REMEMBERED);
     }
     drop(held);
-    let next = streams.enter(1, at(1, 1));
+    let next = streams.enter(1, at(1, 1), 1);
     assert!(next.is_some(), "a stream with a waiting proposal must be remembered");
 }
 
@@ -91,7 +91,7 @@ fn idle_streams_continue_while_there_is_room() {
     let mut streams = PeerStreams::default();
     for sequence_number in 0..2 {
         for number in 1..=REMEMBERED as u64 {
-            assert!(streams.enter(1, at(number, sequence_number)).is_some(), "{number}");
+            assert!(streams.enter(1, at(number, sequence_number), 1).is_some(), "{number}");
         }
     }
 }

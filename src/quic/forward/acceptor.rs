@@ -4,6 +4,7 @@
 //! out of their answers, and the peer takes those of its own state machine.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 
 use crate::concurrency::lock;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, NetworkEvent, is_question};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, Recipient, is_question};
 use crate::quic::limits::{FORWARD_BYTES, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use crate::quic::link::Link;
 use crate::quic::link::send_queue::splice;
@@ -35,23 +36,23 @@ enum Traffic {
 struct Usage([(usize, usize); 3]);
 
 impl Usage {
-    fn add(&mut self, traffic: Traffic, len: usize) {
-        let (count, bytes) = &mut self.0[traffic as usize];
-        *count += 1;
+    fn add(&mut self, traffic: Traffic, count: usize, len: usize) {
+        let (used, bytes) = &mut self.0[traffic as usize];
+        *used += count;
         *bytes += len;
     }
 
-    /// Adds `len` bytes if they fit. A single request or response always does.
-    fn try_add(&mut self, traffic: Traffic, len: usize) -> bool {
+    /// Adds `count` items with `len` bytes in all, if they fit. A single request or response always does.
+    fn try_add(&mut self, traffic: Traffic, count: usize, len: usize) -> bool {
         let (most, most_bytes) = match traffic {
             Traffic::Proposals => (FORWARDS_IN_FLIGHT, FORWARD_BYTES),
             Traffic::Queries => (QUESTIONS, FORWARD_BYTES),
             Traffic::Responses => (FORWARDS_IN_FLIGHT, RESPONSE_BYTES),
         };
-        let (count, bytes) = self.0[traffic as usize];
-        let fits = count == 0 || (count < most && bytes + len <= most_bytes);
+        let (used, bytes) = self.0[traffic as usize];
+        let fits = used == 0 || (used + count <= most && bytes + len <= most_bytes);
         if fits {
-            self.add(traffic, len);
+            self.add(traffic, count, len);
         }
         fits
     }
@@ -96,27 +97,49 @@ impl Answers {
         count + bytes
     }
 
-    /// Adds the answer to request `id`, which took `len` bytes of the budget for its `traffic`.
-    fn add(&self, id: u64, traffic: Traffic, len: usize, mut outcome: ForwardOutcome) {
+    /// Adds the answer to the commands with these `ids`, which took `len` bytes of the budget for their `traffic`.
+    fn add(&self, ids: Range<u64>, traffic: Traffic, len: usize, mut outcome: ForwardOutcome) {
         let State { usage, batch } = &mut *lock(&self.state);
         if let ForwardOutcome::Applied { response, .. } = &mut outcome
             && traffic == Traffic::Proposals
             && !response.is_empty()
         {
-            if usage.try_add(Traffic::Responses, response.len()) {
-                batch.usage.add(Traffic::Responses, response.len())
+            if usage.try_add(Traffic::Responses, 1, response.len()) {
+                batch.usage.add(Traffic::Responses, 1, response.len())
             } else {
                 *response = Bytes::new()
             }
         }
 
-        let body = encode_reply(id, outcome, &self.limits, &mut batch.tail);
+        batch.usage.add(traffic, (ids.end - ids.start) as usize, len);
+        let body = encode_reply(ids, outcome, &self.limits, &mut batch.tail);
         splice(&body, &mut batch.burst, &mut batch.tail);
-        batch.usage.add(traffic, len);
         batch.frames += 1;
         if batch.frames == 1 {
             self.ready.notify_one();
         }
+    }
+}
+
+/// A request, or the part of a run, that has no answer yet.
+struct Unanswered {
+    answers: Arc<Answers>,
+    id: u64,
+    traffic: Traffic,
+    /// The last part of a run has all its bytes.
+    len: usize,
+}
+
+impl Recipient for Unanswered {
+    fn answer(&mut self, count: usize, answer: Forwarded) {
+        let outcome = answer.unwrap_or(ForwardOutcome::ShuttingDown);
+        self.answers.add(self.id..self.id + count as u64, self.traffic, self.len, outcome);
+    }
+
+    fn split_to(&mut self, front: usize) -> ForwardReply {
+        let first = Self { answers: Arc::clone(&self.answers), len: 0, ..*self };
+        self.id += front as u64;
+        ForwardReply::to(first, front)
     }
 }
 
@@ -171,10 +194,10 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
             }
 
             // A repeated id would be a repeated proposal.
-            let Some((first, _)) = requests.front().filter(|(request, _)| request.id >= next_id) else {
-                break Some(Malformed::Order);
-            };
-            next_id = first.id.saturating_add(requests.len() as u64);
+            match requests.front().zip(requests.back()) {
+                Some(((first, _), (last, _))) if first.id >= next_id => next_id = last.ids().end,
+                _ => break Some(Malformed::Order),
+            }
             link.frames_in.fetch_add(1, Ordering::Relaxed);
             while !admit(link.replica, answers, &mut requests, &mut events) {
                 // Only answers to what was read before can free the budget.
@@ -200,7 +223,7 @@ fn admit(
     let usage = &mut lock(&answers.state).usage;
     while let Some((request, payload)) = requests.pop_front() {
         let traffic = if is_question(request.kind, &payload) { Traffic::Queries } else { Traffic::Proposals };
-        if !usage.try_add(traffic, payload.len()) {
+        if !usage.try_add(traffic, request.count, payload.len()) {
             requests.push_front((request, payload));
             return false;
         }
@@ -212,8 +235,7 @@ fn admit(
 }
 
 fn forward_of(request: ForwardRequest, payload: Bytes, traffic: Traffic, answers: Arc<Answers>) -> Forward {
-    let id = request.id;
-    let len = payload.len();
+    let unanswered = Unanswered { answers, id: request.id, traffic, len: payload.len() };
     Forward {
         term: request.term,
         kind: request.kind,
@@ -221,10 +243,7 @@ fn forward_of(request: ForwardRequest, payload: Bytes, traffic: Traffic, answers
         patience: Duration::from_millis(request.deadline_ms.into()),
         line: request.sequenced,
         waits: false,
-        reply: ForwardReply::new(move |answer| {
-            let outcome = answer.unwrap_or(ForwardOutcome::ShuttingDown);
-            answers.add(id, traffic, len, outcome);
-        }),
+        reply: ForwardReply::to(unanswered, request.count),
     }
 }
 
@@ -261,7 +280,8 @@ mod tests {
         // The second and the fourth do not fit beside those before them. The small ones behind them would.
         let lengths = [FORWARD_BYTES - 9, 10, 1, FORWARD_BYTES - 5, 2, 3];
         let mut requests = VecDeque::from_iter((0..).zip(lengths).map(|(id, len)| {
-            let request = ForwardRequest { term: 0, id, kind: EntryKind::Command, deadline_ms: 1000, sequenced: None };
+            let request =
+                ForwardRequest { term: 0, id, count: 1, kind: EntryKind::Command, deadline_ms: 1000, sequenced: None };
             (request, Bytes::from(vec![1; len]))
         }));
 

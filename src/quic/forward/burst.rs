@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use crate::quic::limits::COPY_BELOW;
 use crate::quic::link::send_queue::splice;
 use crate::types::EntryKind;
-use crate::wire::{Compressor, ForwardBatch, ForwardRequest, mark_compressed};
+use crate::wire::{Compressor, Extensions, ForwardBatch, ForwardRequest, mark_compressed};
 
 /// A batch ends at this length, since the leader can use none of it until all has arrived.
 const BATCH_BYTES: usize = 32 << 10;
@@ -20,22 +20,25 @@ pub(crate) struct Burst {
     tail: BytesMut,
     /// `None` if the peer takes no batches.
     batch: Option<ForwardBatch>,
+    /// Whether the peer takes a run of several commands as one request.
+    pub(crate) takes_runs: bool,
     compressor: Option<Compressor>,
 }
 
 impl Burst {
-    pub(crate) fn new(batches: bool, compresses: bool) -> Self {
+    pub(crate) fn new(extensions: Extensions) -> Self {
         Self {
-            batch: batches.then(ForwardBatch::default),
-            compressor: compresses.then(Compressor::default),
+            batch: extensions.forward_batches.then(ForwardBatch::default),
+            takes_runs: extensions.forward_runs,
+            compressor: extensions.lz4.then(Compressor::default),
             ..Self::default()
         }
     }
 
-    /// Adds the request with the next number. A large payload gets a frame of its own, which needs no copy.
+    /// Adds the request with the next number. A run or a large payload gets a frame of its own.
     pub(crate) fn add(&mut self, request: &ForwardRequest, payload: &Bytes) {
         if let Some(batch) = &mut self.batch
-            && (request.kind, request.term) == (EntryKind::Command, 0)
+            && (request.kind, request.term, request.count) == (EntryKind::Command, 0, 1)
             && payload.len() < COPY_BELOW
         {
             if batch.push(request, payload) >= BATCH_BYTES {

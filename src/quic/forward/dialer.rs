@@ -21,7 +21,7 @@ pub(crate) async fn forward(shared: &Shared, link: &Link, send: &mut SendStream,
 }
 
 async fn write(link: &Link, extensions: Extensions, send: &mut SendStream) -> End {
-    let mut burst = Burst::new(extensions.forward_batches, extensions.lz4);
+    let mut burst = Burst::new(extensions);
     loop {
         let proposals = link.peer.forwards.take(&mut burst).await;
         if let Err(end) = write_all(link, send, &mut burst.chunks, |_| ()).await {
@@ -48,7 +48,7 @@ async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
         let parsed = loop {
             match frames.next_frame() {
                 Ok(None) => break Ok(()),
-                Ok(Some(ForwardFrame::Reply(id, outcome))) => outcomes.push((id, outcome)),
+                Ok(Some(ForwardFrame::Reply(ids, outcome))) => outcomes.push((ids, outcome)),
                 Ok(Some(_)) => break Err(Malformed::Order),
                 Err(malformed) => break Err(malformed),
             }

@@ -4,6 +4,7 @@
 //! was written without an answer has an unknown outcome; one that was not written is reported as unsent.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use super::burst::Burst;
 use crate::concurrency::lock;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
 use crate::quic::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT};
-use crate::types::Limit;
+use crate::types::{Limit, run};
 use crate::wire::query::STATUS_QUERY;
 use crate::wire::{ForwardRequest, Malformed, encode_overload};
 
@@ -36,12 +37,15 @@ pub(crate) struct Forwards {
 #[derive(Debug, Default)]
 struct State {
     waiting: VecDeque<(Forward, Instant)>,
+    /// By the id of their first command.
     in_flight: HashMap<u64, Sent>,
     next_id: u64,
     /// Payload bytes of both.
     bytes: usize,
     /// Payload bytes in flight.
     sent_bytes: usize,
+    /// Commands in flight.
+    sent_count: usize,
     /// A connection is needed.
     wanted: bool,
     /// The last connection was closed because it was idle.
@@ -61,6 +65,7 @@ struct State {
 #[derive(Debug)]
 struct Sent {
     reply: ForwardReply,
+    /// If a run is answered in parts, the last one has all its bytes, as it has at the leader.
     bytes: usize,
     deadline: Instant,
 }
@@ -113,7 +118,7 @@ impl Forwards {
     /// Proposals and bytes, for the check that budgets are returned.
     pub(crate) fn held(&self) -> usize {
         let state = lock(&self.state);
-        state.waiting.len() + state.in_flight.len() + state.bytes + state.sent_bytes
+        state.waiting.len() + state.sent_count + state.bytes + state.sent_bytes
     }
 
     /// Fails all proposals after a connection ended or could not be made, and new ones for `wait`.
@@ -212,24 +217,20 @@ impl Forwards {
         }
     }
 
-    pub(crate) fn answered(&self, outcomes: impl IntoIterator<Item = (u64, ForwardOutcome)>) -> Result<(), Malformed> {
+    pub(crate) fn answered(
+        &self,
+        outcomes: impl IntoIterator<Item = (Range<u64>, ForwardOutcome)>,
+    ) -> Result<(), Malformed> {
         let now = Instant::now();
         let mut outcomes = outcomes.into_iter();
         let mut answers = Answers::with_capacity(outcomes.size_hint().0);
         let mut state = lock(&self.state);
 
-        let result = outcomes.try_for_each(|(id, outcome)| {
-            if id >= state.next_id {
-                return Err(Malformed::Order);
-            }
+        let result = outcomes.try_for_each(|(ids, outcome)| {
+            let reply = state.take_answered(&ids)?;
             state.used = Some(now);
             state.is_silent = false;
-            // None if it was answered at its deadline.
-            if let Some(sent) = state.in_flight.remove(&id) {
-                state.bytes -= sent.bytes;
-                state.sent_bytes -= sent.bytes;
-                answers.push((sent.reply, Ok(outcome)));
-            }
+            answers.extend(reply.map(|reply| (reply, Ok(outcome))));
             Ok(())
         });
         let more = !state.waiting.is_empty();
@@ -285,6 +286,37 @@ impl State {
         }
     }
 
+    /// Removes the commands with these ids from those in flight. `None` if they were answered at their deadline.
+    fn take_answered(&mut self, ids: &Range<u64>) -> Result<Option<ForwardReply>, Malformed> {
+        if ids.end > self.next_id {
+            return Err(Malformed::Order);
+        }
+
+        // The leader may refuse the end of a run before it has applied the start.
+        let mut firsts = (0..=ids.start).rev().take(run::MAX_COUNT);
+        let found = firsts.find_map(|first| Some((first, first + self.in_flight.get(&first)?.reply.count() as u64)));
+        let Some((first, end)) = found.filter(|(_, end)| ids.start < *end) else {
+            return Ok(None);
+        };
+        if ids.end > end {
+            return Err(Malformed::Order);
+        }
+
+        let mut sent = self.in_flight.remove(&first).expect("it was found");
+        let [before, answered] = sent.reply.cut(first, ids);
+        self.sent_count -= answered.count();
+        if first < ids.start {
+            self.in_flight.insert(first, Sent { reply: before, bytes: 0, deadline: sent.deadline });
+        }
+        if ids.end < end {
+            self.in_flight.insert(ids.end, sent);
+        } else {
+            self.bytes -= sent.bytes;
+            self.sent_bytes -= sent.bytes;
+        }
+        Ok(Some(answered))
+    }
+
     /// Returns whether anything waits for a former leader.
     fn begin_probe(&mut self) -> bool {
         self.is_silent = true;
@@ -301,6 +333,7 @@ impl State {
         self.in_flight.clear();
         self.bytes = 0;
         self.sent_bytes = 0;
+        self.sent_count = 0;
         self.wanted = false;
         self.next_deadline = None;
         self.waiting.drain(..).map(|(forward, _)| (forward.reply, Err(Unsent))).collect()
@@ -326,6 +359,7 @@ impl State {
         for (_, sent) in self.in_flight.extract_if(overdue) {
             let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
             self.sent_bytes -= sent.bytes;
+            self.sent_count -= sent.reply.count();
             late(sent.reply, sent.bytes, unknown);
         }
         self.bytes -= bytes;
@@ -340,35 +374,49 @@ impl State {
     /// proposals are stuck.
     fn next_to_leave(&mut self) -> Option<(Forward, Instant)> {
         let (forward, _) = self.waiting.front()?;
-        let count = self.in_flight.len();
-        let len = forward.payload.len();
-        let full = count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
+        let is_over = self.sent_count + forward.reply.count() > FORWARDS_IN_FLIGHT
+            || self.sent_bytes + forward.payload.len() > FORWARD_BYTES;
+        let full = self.sent_count > 0 && is_over;
         if full && !forward.is_question() { None } else { self.waiting.pop_front() }
     }
 
     /// Encodes proposals. From here on each may have reached the leader.
     fn take(&mut self, burst: &mut Burst, now: Instant) -> u64 {
-        let mut taken = 0;
+        let first_id = self.next_id;
         while let Some((forward, deadline)) = self.next_to_leave() {
-            let left = deadline.saturating_duration_since(now).as_millis();
-            let request = ForwardRequest {
-                term: forward.term,
-                id: self.next_id,
-                kind: forward.kind,
-                deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
-                sequenced: forward.line,
-            };
-            burst.add(&request, &forward.payload);
+            if burst.takes_runs || forward.reply.count() == 1 {
+                self.send(forward, deadline, burst, now);
+                continue;
+            }
 
-            let sent = Sent { reply: forward.reply, bytes: forward.payload.len(), deadline: deadline + FORWARD_GRACE };
-            self.sent_bytes += sent.bytes;
-            self.in_flight.insert(self.next_id, sent);
-            self.next_id += 1;
-            taken += 1;
+            self.bytes -= forward.payload.len();
+            for single in forward.singles() {
+                self.bytes += single.payload.len();
+                self.send(single, deadline, burst, now);
+            }
         }
 
         burst.finish();
-        taken
+        self.next_id - first_id
+    }
+
+    fn send(&mut self, forward: Forward, deadline: Instant, burst: &mut Burst, now: Instant) {
+        let left = deadline.saturating_duration_since(now).as_millis();
+        let request = ForwardRequest {
+            term: forward.term,
+            id: self.next_id,
+            count: forward.reply.count(),
+            kind: forward.kind,
+            deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
+            sequenced: forward.line,
+        };
+        burst.add(&request, &forward.payload);
+
+        let sent = Sent { reply: forward.reply, bytes: forward.payload.len(), deadline: deadline + FORWARD_GRACE };
+        self.sent_bytes += sent.bytes;
+        self.sent_count += request.count;
+        self.in_flight.insert(request.id, sent);
+        self.next_id = request.ids().end;
     }
 }
 
@@ -382,8 +430,10 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::network::Recipient;
     use crate::types::EntryKind;
     use crate::types::random::Random;
+    use crate::wire::Extensions;
 
     /// Pushes a proposal. Returns whether it needs a connection, and its answer.
     fn push(forwards: &Forwards) -> (bool, Receiver<Forwarded>) {
@@ -398,6 +448,43 @@ mod tests {
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
         }]);
         (dials, answer)
+    }
+
+    /// Notes the answer to each command of a run, with its number.
+    struct Noted(Sender<(u64, Forwarded)>, u64);
+
+    impl Recipient for Noted {
+        fn answer(&mut self, count: usize, answer: Forwarded) {
+            (self.1..).take(count).for_each(|nth| drop(self.0.send((nth, answer.clone()))));
+        }
+
+        fn split_to(&mut self, front: usize) -> ForwardReply {
+            self.1 += front as u64;
+            ForwardReply::to(Self(self.0.clone(), self.1 - front as u64), front)
+        }
+    }
+
+    #[test]
+    fn a_run_is_answered_in_any_parts_and_goes_singly_to_an_earlier_release() {
+        for (extensions, frames) in [(Extensions::ALL, 1), (Extensions::default(), 5)] {
+            let forwards = Forwards::default();
+            let (told, answers) = channel();
+            forwards.push([Forward {
+                kind: EntryKind::Command,
+                payload: b"\x01\x00a".repeat(5).into(),
+                reply: ForwardReply::to(Noted(told, 0), 5),
+                ..Forward::query(Vec::new(), Duration::from_secs(60), drop)
+            }]);
+            let mut burst = Burst::new(extensions);
+            assert_eq!((lock(&forwards.state).take(&mut burst, Instant::now()), burst.frames), (5, frames));
+
+            let answer = |ids| forwards.answered([(ids, ForwardOutcome::Deadline)]);
+            assert_eq!([answer(2..3), answer(2..3), answer(4..5), answer(0..1)], [Ok(()); 4]);
+            assert_eq!([answer(1..3), answer(5..6)], [Err(Malformed::Order); 2]);
+            assert_eq!([answer(1..2), answer(3..4)], [Ok(()); 2]);
+            let expected = [2, 4, 0, 1, 3].map(|nth| (nth, Ok(ForwardOutcome::Deadline)));
+            assert_eq!((Vec::from_iter(answers.try_iter()), forwards.held()), (expected.into(), 0));
+        }
     }
 
     #[test]
@@ -429,7 +516,7 @@ mod tests {
 
             // Half have an answer when the connection ends.
             for id in numbers..numbers + sent / 2 {
-                let answered = forwards.answered([(id, ForwardOutcome::ShuttingDown)]);
+                let answered = forwards.answered([(id..id + 1, ForwardOutcome::ShuttingDown)]);
                 assert_eq!(answered, Ok(()));
             }
             numbers += sent;
@@ -442,7 +529,7 @@ mod tests {
             assert_eq!(forwards.queued(), 0);
 
             // A late answer changes nothing.
-            let late = forwards.answered([(numbers - 1, ForwardOutcome::ShuttingDown)]);
+            let late = forwards.answered([(numbers - 1..numbers, ForwardOutcome::ShuttingDown)]);
             assert_eq!((late, forwards.queued()), (Ok(()), 0));
         }
     }
@@ -479,11 +566,11 @@ mod tests {
         assert!(!ends_within(SILENCE / 2).await);
         for probe in 2..6 {
             assert_eq!(write(), 1);
-            assert_eq!(forwards.answered([(probe, ForwardOutcome::Deadline)]), Ok(()));
+            assert_eq!(forwards.answered([(probe..probe + 1, ForwardOutcome::Deadline)]), Ok(()));
             assert!(!ends_within(SILENCE).await);
         }
 
-        assert_eq!(forwards.answered([(0, ForwardOutcome::Overtaking)]), Ok(()));
+        assert_eq!(forwards.answered([(0..1, ForwardOutcome::Overtaking)]), Ok(()));
         assert_eq!(slow.try_recv(), Ok(Ok(ForwardOutcome::Overtaking)));
 
         let queued = push(&forwards).1;
@@ -570,7 +657,7 @@ mod tests {
 
         fn answer(&mut self, id: u64) {
             let outcome = ForwardOutcome::SessionStale { floor: id };
-            let taken = self.real.answered([(id, outcome.clone())]).is_ok();
+            let taken = self.real.answered([(id..id + 1, outcome.clone())]).is_ok();
             assert_eq!(taken, id < self.ids, "only what was sent has an answer");
             self.used |= taken;
             let sent = self.sent.remove(&id);

@@ -1,19 +1,23 @@
 //! Simulated clients: they propose commands and check the answers.
 
 mod order;
+mod pipelines;
 mod reads;
 mod routes;
 mod sessions;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::checker::{self, Answer, History, LocalRead, LocalReads};
 use super::invariants::Invariants;
 use super::limits::Limits;
+use super::plan::Rates;
 use super::workload::Workload;
 use crate::error::{Certainty, ProposeError};
 use crate::node::context::NodeContext;
@@ -22,6 +26,7 @@ use crate::state_machine::StateMachine;
 use crate::types::random::Random;
 use crate::types::{EntryKind, Micros, NodeId};
 use order::Order;
+use pipelines::{Pipeline, Pipelines};
 use reads::{Readers, ReadyRead};
 pub(crate) use routes::Route;
 use routes::Routes;
@@ -37,6 +42,8 @@ const GRACE: Micros = 1_000_000;
 const CLIENTS: u64 = 8;
 /// Pending operations on registers of one client.
 const MAX_PENDING: usize = 4;
+/// How many commands a client submits to a pipeline at once.
+const RUN: Range<u64> = 2..40;
 
 type Command<W> = <<W as Workload>::Machine as StateMachine>::Command;
 type Response<W> = <<W as Workload>::Machine as StateMachine>::Response;
@@ -103,6 +110,8 @@ struct Pending<W: Workload> {
 struct Connection {
     life: u64,
     context: Arc<NodeContext>,
+    /// The pipeline of the last run.
+    pipeline: Option<Pipeline>,
 }
 
 /// All clients.
@@ -113,6 +122,9 @@ pub(crate) struct Clients<W: Workload> {
     connections: BTreeMap<NodeId, Connection>,
     history: History,
     order: Order,
+    pipelines: Pipelines<Response<W>>,
+    /// Draws the runs.
+    pub(crate) runs: Random,
     reads: LocalReads,
     pub(crate) readers: Readers,
     pub(crate) routes: Routes,
@@ -129,17 +141,20 @@ pub(crate) struct Clients<W: Workload> {
 }
 
 impl<W: Workload> Clients<W> {
-    pub(crate) fn new(seed: u64, mixes_interfaces: bool) -> Self {
+    pub(crate) fn new(seed: u64, rates: &Rates) -> Self {
+        let mixes_interfaces = rates.apply_cost > 0 || rates.forward > 0;
         Self {
             pending: Vec::new(),
             retries: Vec::new(),
             connections: BTreeMap::new(),
             history: History::default(),
             order: Order::new(seed, mixes_interfaces),
+            pipelines: Pipelines::new(),
+            runs: Random::named(seed, "runs of clients", 0),
             reads: LocalReads::default(),
             readers: Readers::new(seed),
             routes: Routes::new(seed),
-            sessions: SessionClients::new(seed),
+            sessions: SessionClients::new(seed, rates.runs > 0),
             random: Random::named(seed, "clients", 0),
             habits: Random::named(seed, "habits", 0),
             floor: 0,
@@ -152,6 +167,39 @@ impl<W: Workload> Clients<W> {
 
     pub(crate) fn waiting(&self) -> usize {
         self.pending.len() + self.readers.waiting()
+    }
+
+    /// How many commands have joined a run.
+    pub(crate) fn joined(&self) -> u64 {
+        self.pipelines.joined
+    }
+
+    /// Submits several commands to a pipeline at once. Half of the runs go on in the pipeline of the last one.
+    pub(crate) fn propose_run(
+        &mut self,
+        workload: &W,
+        invariants: &mut Invariants,
+        context: &Arc<NodeContext>,
+        life: u64,
+        local: Micros,
+        route: Route,
+    ) -> Result<(), String> {
+        let node = context.me.node;
+        let last = self.connect(context, life).pipeline.take();
+        let pipeline = last.filter(|_| self.runs.chance(500)).unwrap_or_else(|| self.pipelines.open());
+        let deadline = local + self.order.timeout(TIMEOUT);
+
+        for _ in 0..self.runs.within(&RUN) {
+            let Some((client, command)) = self.next(workload) else { break };
+            let id = self.proposed;
+            let (payload, operation) = self.invoke(workload, invariants, client, &command)?;
+            self.order.note(id, (node, life), pipeline.proposer, route.forwards());
+            let answer = self.pipelines.submit(&pipeline, context, payload, deadline, route);
+            let request = Request { node, life, deadline, answer };
+            self.pending.push(Pending { id, client, route, request, floor: self.floor, command, operation });
+        }
+        self.connect(context, life).pipeline = Some(pipeline);
+        Ok(())
     }
 
     /// Proposes the next command to a process, unless all clients have enough pending operations.
@@ -170,10 +218,7 @@ impl<W: Workload> Clients<W> {
         };
 
         let id = self.proposed;
-        let payload = Limits::of(workload).encode::<W::Machine>(id, None, &command)?;
-        invariants.propose(id, &payload)?;
-        let observed = workload.observes(&command);
-        let operation = observed.map(|observed| self.history.invoke(client, id, observed));
+        let (payload, operation) = self.invoke(workload, invariants, client, &command)?;
 
         let short = operation.is_some() && self.habits.chance(500);
         let deadline = local + if short { SHORT_TIMEOUT } else { self.order.timeout(TIMEOUT) };
@@ -195,9 +240,23 @@ impl<W: Workload> Clients<W> {
         Ok(())
     }
 
-    fn connect(&mut self, context: &Arc<NodeContext>, life: u64) {
-        let context = Arc::clone(context);
-        self.connections.insert(context.me.node, Connection { life, context });
+    /// Records the newest command. Returns its payload, and its number in the history if it has one.
+    fn invoke(
+        &mut self,
+        workload: &W,
+        invariants: &mut Invariants,
+        client: u64,
+        command: &Command<W>,
+    ) -> Result<(Bytes, Option<usize>), String> {
+        let id = self.proposed;
+        let payload = Limits::of(workload).encode::<W::Machine>(id, None, command)?;
+        invariants.propose(id, &payload)?;
+        Ok((payload, workload.observes(command).map(|observed| self.history.invoke(client, id, observed))))
+    }
+
+    fn connect(&mut self, context: &Arc<NodeContext>, life: u64) -> &mut Connection {
+        let connection = || Connection { life, context: Arc::clone(context), pipeline: None };
+        self.connections.entry(context.me.node).or_insert_with(connection)
     }
 
     /// Starts a linearizable read at a process.
@@ -256,6 +315,7 @@ impl<W: Workload> Clients<W> {
         node: NodeId,
         local: Micros,
     ) -> Result<(), String> {
+        self.pipelines.deliver();
         let mut answered = false;
         let all = take_answered(&mut self.pending, |one| &mut one.request, node, local)?;
         for (pending, answer) in all {
@@ -342,7 +402,7 @@ impl<W: Workload> Clients<W> {
 
     /// Reads a node's own state, as `RaftNode::state` does. Returns how many commands it reflects.
     fn read_locally(&mut self, workload: &W, invariants: &mut Invariants, node: NodeId) -> Result<Option<u64>, String> {
-        let Some(Connection { life, context }) = self.connections.get(&node) else {
+        let Some(Connection { life, context, .. }) = self.connections.get(&node) else {
             return Ok(None);
         };
         let applied = context.applied::<W::Machine>();

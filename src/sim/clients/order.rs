@@ -1,6 +1,7 @@
 //! The interfaces through which clients propose, and the orders that those promise.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
@@ -23,11 +24,13 @@ type Process = (NodeId, u64);
 enum Group {
     Proposer(Proposer),
     Session(LogIndex),
+    /// The round of a batch that begins with this command, over all its attempts.
+    Round(u64),
 }
 
 impl Group {
     fn is_pipeline(self) -> bool {
-        matches!(self, Self::Proposer(Proposer::Pipeline(_)))
+        matches!(self, Self::Proposer(Proposer::Pipeline(_)) | Self::Round(_))
     }
 }
 
@@ -77,8 +80,19 @@ impl Order {
             };
         }
 
-        self.proposed.push((id, at, Group::Proposer(proposal.proposer)));
-        self.forwarded.extend(proposal.forward.then_some(id));
+        self.note(id, at, proposal.proposer, proposal.forward);
+    }
+
+    /// Notes a command without a session.
+    pub(super) fn note(&mut self, id: u64, at: Process, proposer: Proposer, forwards: bool) {
+        self.proposed.push((id, at, Group::Proposer(proposer)));
+        self.forwarded.extend(forwards.then_some(id));
+    }
+
+    /// Notes the commands of a round, which keep their order at whichever processes they are sent.
+    pub(super) fn note_round(&mut self, ids: RangeInclusive<u64>) {
+        let round = Group::Round(*ids.start());
+        self.proposed.extend(ids.map(|id| (id, Process::default(), round)));
     }
 
     /// Notes the first attempt of a command in a session.

@@ -1,5 +1,6 @@
 //! Clients that send commands in sessions and repeat them, before and after an answer, at the same node
-//! and at others. Each command must be applied at most once, and all answers to it must be equal.
+//! and at others. Each command must be applied at most once, and all answers to it must be equal. One of them may send
+//! the rounds of batches.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::sim::checker::Answer;
-use crate::sim::invariants::Invariants;
+use crate::sim::invariants::{Invariants, SESSION_LIMITS};
 use crate::sim::limits::Limits;
 use crate::sim::workload::Workload;
 use crate::state_machine::StateMachine;
@@ -81,10 +82,14 @@ pub(crate) struct SessionClients<W: Workload> {
     next_id: u64,
     /// Commands that were answered.
     pub(crate) acked: u64,
+    /// Whether the first client sends batches.
+    sends_batches: bool,
+    /// The rounds of batches that were applied whole.
+    pub(crate) rounds: u64,
 }
 
 impl<W: Workload> SessionClients<W> {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, sends_batches: bool) -> Self {
         let client = || Client { session: None, next: 1, sent: Vec::new(), late: None, quiet_until: 0 };
         Self {
             clients: (0..CLIENTS).map(|_| client()).collect(),
@@ -93,6 +98,8 @@ impl<W: Workload> SessionClients<W> {
             random: Random::named(seed, "sessions", 0),
             next_id: FIRST_ID,
             acked: 0,
+            sends_batches,
+            rounds: 0,
         }
     }
 
@@ -192,6 +199,10 @@ impl<W: Workload> Clients<W> {
             return Ok(());
         }
 
+        if nth == 0 && sessions.sends_batches {
+            return self.send_round(workload, invariants, context, (life, deadline), route);
+        }
+
         let newest = sessions.next_id;
         let sent = self.choose(nth, workload, invariants)?;
         match self.sessions.clients[nth].sent[sent].id {
@@ -202,6 +213,38 @@ impl<W: Workload> Clients<W> {
         let client = &self.sessions.clients[nth];
         if let Some(encoded) = client.payload(workload, &client.sent[sent], client.sent[0].seq)? {
             self.sessions.put(invariants, context, (life, deadline), route, encoded);
+        }
+        Ok(())
+    }
+
+    /// Attempts a round as `propose_batch` does: from its first open command on, in a new pipeline.
+    fn send_round(
+        &mut self,
+        workload: &W,
+        invariants: &mut Invariants,
+        context: &Arc<NodeContext>,
+        (life, deadline): (u64, Micros),
+        route: Route,
+    ) -> Result<(), String> {
+        let sent = &mut self.sessions.clients[0].sent;
+        if sent.iter().all(|sent| sent.answered.is_some()) {
+            self.sessions.rounds += u64::from(!sent.is_empty());
+            sent.clear();
+            let first = self.sessions.next_id + 1;
+            for _ in 0..=self.runs.below(SESSION_LIMITS.window) {
+                self.add_command(0, workload, invariants)?;
+            }
+            self.order.note_round(first..=self.sessions.next_id);
+        }
+
+        let pipeline = self.pipelines.open();
+        let client = &self.sessions.clients[0];
+        for sent in client.sent.iter().skip_while(|sent| sent.answered.is_some()) {
+            let Some(Encoded { id, at, payload }) = client.payload(workload, sent, client.sent[0].seq)? else { break };
+            invariants.attempt(id);
+            let answer = self.pipelines.submit(&pipeline, context, payload, deadline, route);
+            let request = Request { node: context.me.node, life, deadline, answer };
+            self.sessions.attempts.push(Attempt { request, route, id, session: at.session, seq: at.seq });
         }
         Ok(())
     }
@@ -227,10 +270,16 @@ impl<W: Workload> Clients<W> {
         if again || client.sent.len() >= MAX_SENT {
             return Ok(random.below(client.sent.len() as u64) as usize);
         }
+        self.add_command(nth, workload, invariants)
+    }
 
+    /// Adds a new command to a client's list, and returns its index there.
+    fn add_command(&mut self, nth: usize, workload: &W, invariants: &mut Invariants) -> Result<usize, String> {
+        let sessions = &mut self.sessions;
+        let client = &mut sessions.clients[nth];
         sessions.next_id += 1;
         let id = sessions.next_id;
-        let command = workload.command(id, random);
+        let command = workload.command(id, &mut sessions.random);
         let mut bytes = Vec::new();
         W::Machine::encode(&command, &mut bytes).map_err(|error| format!("the workload's command {id}: {error}"))?;
         invariants.propose(id, &bytes)?;

@@ -27,8 +27,8 @@
 //! * `client_answers`: A command is in the log at most once, at the index that its answer names, and never if it was
 //!   refused. It is committed if its error says that it was applied (for every client, at leaders and followers).
 //! * `command_order`: Commands of one pipeline, connection or session, and a node's `submit`s, take effect in order. A
-//!   `propose` stays behind earlier `submit`s, and a pipeline has no gaps. Outside a pipeline, a forwarded command may
-//!   be passed if the leader changes or its outcome is unknown (at the end of each seed).
+//!   `propose` stays behind earlier `submit`s, and a pipeline or a batch has no gaps. Outside those, a forwarded
+//!   command may be passed if the leader changes or its outcome is unknown (at the end of each seed).
 //! * `admission`: A leader appends no command behind more than 500 ms of work (in a quarter of the seeds, whose state
 //!   machine is slow).
 //! * `linearizability`: Histories of operations on registers are linearizable (by the two checkers).

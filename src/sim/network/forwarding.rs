@@ -5,6 +5,7 @@
 //! connection.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use super::{Links, Network, SLOW_DELAY};
 use crate::concurrency::lock;
 use crate::core::Class;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, LinkClass, NetworkEvent, Unsent};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, LinkClass, NetworkEvent, Recipient, Unsent};
 use crate::quic::{Burst, FORWARD_GRACE};
 use crate::sim::faults::ForwardResult;
 use crate::types::random::Random;
@@ -35,10 +36,10 @@ type Process = (NodeId, u64);
 /// What a follower's transport learns at a later time.
 #[derive(Debug)]
 pub(crate) enum ForwardEvent {
-    /// The request with this ID has its answer, or could not be sent.
-    Answered(u64, Forwarded),
-    /// The deadline of the request with this ID is over.
-    Overdue(u64),
+    /// The commands with these IDs have their answer, or could not be sent.
+    Answered(Range<u64>, Forwarded),
+    /// The deadline of the commands with these IDs is over.
+    Overdue(Range<u64>),
     /// The connection with this number has ended.
     Ended(u64),
 }
@@ -62,15 +63,37 @@ struct OpenRequest {
     reply: ForwardReply,
 }
 
+/// What leaders have answered, by the IDs of the commands.
+type Answers = Arc<Mutex<Vec<(Range<u64>, ForwardOutcome)>>>;
+
+/// The commands from `id` on that a leader has not answered.
+struct Unanswered {
+    answers: Answers,
+    id: u64,
+}
+
+impl Recipient for Unanswered {
+    fn answer(&mut self, count: usize, answer: Forwarded) {
+        lock(&self.answers).push((self.id..self.id + count as u64, answer.unwrap_or(ForwardOutcome::ShuttingDown)));
+    }
+
+    fn split_to(&mut self, front: usize) -> ForwardReply {
+        let first = Self { answers: Arc::clone(&self.answers), id: self.id };
+        self.id += front as u64;
+        ForwardReply::to(first, front)
+    }
+}
+
 /// All connections and their requests.
 pub(super) struct Forwarding {
     random: Random,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
+    /// By the ID of their first command.
     requests: BTreeMap<u64, OpenRequest>,
     next_request: u64,
-    /// What leaders have answered, by request. It has its own lock, since a reply may be dropped under the network's.
-    answers: Arc<Mutex<Vec<(u64, ForwardOutcome)>>>,
+    /// It has its own lock, since a reply may be dropped under the network's.
+    answers: Answers,
     events: Vec<(Micros, ForwardEvent)>,
 }
 
@@ -109,8 +132,7 @@ impl Forwarding {
 
     /// A request as the leader's driver gets it.
     fn received(&self, request: ForwardRequest, payload: Bytes) -> Forward {
-        let id = request.id;
-        let answers = Arc::clone(&self.answers);
+        let unanswered = Unanswered { answers: Arc::clone(&self.answers), id: request.id };
         Forward {
             term: request.term,
             kind: request.kind,
@@ -118,10 +140,24 @@ impl Forwarding {
             patience: Duration::from_millis(request.deadline_ms.into()),
             line: request.sequenced,
             waits: false,
-            reply: ForwardReply::new(move |answer| {
-                lock(&answers).push((id, answer.unwrap_or(ForwardOutcome::ShuttingDown)));
-            }),
+            reply: ForwardReply::to(unanswered, request.count),
         }
+    }
+
+    /// The open request that has the command with this ID, and the ID of its first.
+    fn request_with(&self, id: u64) -> Option<(u64, &OpenRequest)> {
+        let (first, open) = self.requests.range(..=id).next_back()?;
+        (id < first + open.reply.count() as u64).then_some((*first, open))
+    }
+
+    /// Removes the commands with these IDs from their request.
+    fn take_answered(&mut self, ids: &Range<u64>) -> Option<OpenRequest> {
+        let (first, _) = self.request_with(ids.start)?;
+        let mut after = self.requests.remove(&first)?;
+        let [before, answered] = after.reply.cut(first, ids).map(|reply| OpenRequest { reply, ..after });
+        let rest = [(first, before), (ids.end, after)];
+        self.requests.extend(rest.into_iter().filter(|(_, open)| open.reply.count() > 0));
+        Some(answered)
     }
 }
 
@@ -130,8 +166,8 @@ impl Network {
     pub(crate) fn take_forward_events(&self) -> Vec<(Micros, ForwardEvent)> {
         let mut state = self.state();
         let answers = std::mem::take(&mut *lock(&state.forwarding.answers));
-        for (id, outcome) in answers {
-            state.send_answer(id, outcome);
+        for (ids, outcome) in answers {
+            state.send_answer(ids, outcome);
         }
         std::mem::take(&mut state.forwarding.events)
     }
@@ -139,13 +175,15 @@ impl Network {
     /// Ends the requests that an event concerns. Returns their follower, whose driver has input then.
     pub(crate) fn end_forwards(&self, event: ForwardEvent) -> Option<Process> {
         let state = &mut *self.state();
-        let requests = &mut state.forwarding.requests;
+        let all = &mut state.forwarding;
         let (ended, mut answer) = match event {
-            ForwardEvent::Answered(id, answer) => (vec![requests.remove(&id)?], Some(answer)),
-            ForwardEvent::Overdue(id) => (vec![requests.remove(&id)?], None),
+            ForwardEvent::Answered(ids, answer) => (vec![all.take_answered(&ids)?], Some(answer)),
+            ForwardEvent::Overdue(ids) => {
+                (all.requests.extract_if(ids, |_, _| true).map(|(_, open)| open).collect(), None)
+            }
             ForwardEvent::Ended(number) => {
-                state.forwarding.connections.remove(&number);
-                let lost = requests.extract_if(.., |_, open| open.connection == Some(number));
+                all.connections.remove(&number);
+                let lost = all.requests.extract_if(.., |_, open| open.connection == Some(number));
                 (lost.map(|(_, open)| open).collect(), None)
             }
         };
@@ -154,7 +192,7 @@ impl Network {
         for request in ended {
             if request.kind == EntryKind::Command {
                 let result = answer.as_ref().map_or(ForwardResult::Lost, result_of);
-                state.faults.count_forwarded(result, 1);
+                state.faults.count_forwarded(result, request.reply.count() as u64);
             }
             // Without an answer the reply is dropped, as the real transport does when a connection ends.
             if let Some(answer) = answer.take() {
@@ -173,21 +211,26 @@ impl Links {
         let connection = self.connect(follower, to);
 
         let all = &mut self.forwarding;
+        let takes_runs = connection.is_none_or(|number| all.connections[&number].extensions.forward_runs);
+        let forwards = if takes_runs { forwards } else { forwards.into_iter().flat_map(Forward::singles).collect() };
+
         let mut requests = Vec::new();
         for forward in forwards {
             let id = all.next_request;
             let kind = forward.kind;
-            all.next_request += 1;
+            let count = forward.reply.count();
+            all.next_request += count as u64;
             let timeout = (forward.patience + FORWARD_GRACE).as_micros() as Micros;
             all.events.push(match connection {
-                Some(_) => (self.now + timeout, ForwardEvent::Overdue(id)),
-                None => (self.now, ForwardEvent::Answered(id, Err(Unsent))),
+                Some(_) => (self.now + timeout, ForwardEvent::Overdue(id..all.next_request)),
+                None => (self.now, ForwardEvent::Answered(id..all.next_request, Err(Unsent))),
             });
             let open = OpenRequest { follower, connection, kind, reply: forward.reply };
             all.requests.insert(id, open);
             let request = ForwardRequest {
                 term: forward.term,
                 id,
+                count,
                 kind,
                 deadline_ms: forward.patience.as_millis() as u32,
                 sequenced: forward.line,
@@ -214,13 +257,13 @@ impl Links {
         }
     }
 
-    fn send_answer(&mut self, id: u64, outcome: ForwardOutcome) {
-        let request = self.forwarding.requests.get(&id);
-        let connection = request.and_then(|request| request.connection);
+    fn send_answer(&mut self, ids: Range<u64>, outcome: ForwardOutcome) {
+        let request = self.forwarding.request_with(ids.start);
+        let connection = request.and_then(|(_, request)| request.connection);
         let Some(at) = connection.and_then(|number| self.arrival(number, ANSWERS)) else {
             return;
         };
-        match carry_answer(id, outcome) {
+        match carry_answer(ids, outcome) {
             Ok(event) => self.forwarding.events.push((at, event)),
             Err(error) => self.broken = Some(format!("a leader sent a bad answer: {error}")),
         }
@@ -236,7 +279,8 @@ impl Links {
 
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
-        let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800) };
+        let forward_runs = self.forwarding.next_connection % 4 < 3;
+        let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800), forward_runs };
         let own = self.ports.get(&follower.0)?;
         let peer = self.ports.get(&to)?;
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {
@@ -287,7 +331,7 @@ fn carry_requests(
     extensions: Extensions,
     limits: FrameLimits,
 ) -> Result<Vec<Vec<(ForwardRequest, Bytes)>>, Malformed> {
-    let mut burst = Burst::new(extensions.forward_batches, extensions.lz4);
+    let mut burst = Burst::new(extensions);
     for (request, payload) in requests {
         burst.add(request, payload);
     }
@@ -313,15 +357,15 @@ fn carry_requests(
 }
 
 /// Encodes an answer and decodes it again.
-fn carry_answer(id: u64, outcome: ForwardOutcome) -> Result<ForwardEvent, Malformed> {
+fn carry_answer(ids: Range<u64>, outcome: ForwardOutcome) -> Result<ForwardEvent, Malformed> {
     let mut frame = BytesMut::new();
     let limits = FrameLimits::default();
-    let body = encode_reply(id, outcome, &limits, &mut frame);
+    let body = encode_reply(ids, outcome, &limits, &mut frame);
     frame.extend_from_slice(&body);
     let mut assembler = ForwardAssembler::new(LinkClass::Forward, true, limits);
     assembler.feed(frame.freeze());
     match assembler.next_frame()? {
-        Some(ForwardFrame::Reply(id, outcome)) => Ok(ForwardEvent::Answered(id, Ok(outcome))),
+        Some(ForwardFrame::Reply(ids, outcome)) => Ok(ForwardEvent::Answered(ids, Ok(outcome))),
         _ => Err(Malformed::Field("the frame is no complete answer")),
     }
 }
@@ -368,6 +412,14 @@ mod tests {
             let [applied, lost, refused, unsent] =
                 [Applied, Lost, NotLeader, Unsent].map(|result| report.forwarded(result));
             assert!(applied > 0 && lost > 0 && refused + unsent > 0, "{report:?}");
+        }
+    }
+
+    #[test]
+    fn runs_and_batches_keep_their_order_at_followers() {
+        let script = format!("{SCRIPT}\nruns 200");
+        for report in [run(RegisterWorkload, &script), run(DiskLedgerWorkload, &script)] {
+            assert!(report.joined > 100 && report.rounds > 3, "{report:?}");
         }
     }
 

@@ -1,3 +1,5 @@
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 
 use crate::core::{Class, Heartbeat, Message};
@@ -9,6 +11,7 @@ fn request() -> ForwardRequest {
     ForwardRequest {
         term: 9,
         id: 0x71,
+        count: 1,
         kind: EntryKind::Command,
         deadline_ms: 0x72,
         sequenced: Some(crate::network::InLine { number: 0x74, place: 0x75 }),
@@ -44,12 +47,12 @@ fn outcomes() -> Vec<Of> {
 }
 
 fn reply_bytes(outcome: &Of) -> Bytes {
-    limited_reply(0x73, outcome, &FrameLimits::default())
+    limited_reply(0x73..0x74, outcome, &FrameLimits::default())
 }
 
-fn limited_reply(id: u64, outcome: &Of, limits: &FrameLimits) -> Bytes {
+fn limited_reply(ids: Range<u64>, outcome: &Of, limits: &FrameLimits) -> Bytes {
     let mut out = BytesMut::new();
-    let body = encode_reply(id, outcome.clone(), limits, &mut out);
+    let body = encode_reply(ids, outcome.clone(), limits, &mut out);
     out.extend_from_slice(&body);
     out.freeze()
 }
@@ -60,9 +63,21 @@ pub(super) fn samples() -> Vec<(bool, Bytes, ForwardFrame)> {
     let request = (false, request_bytes(request(), &payload), ForwardFrame::Request(request(), payload));
     let replies = outcomes().into_iter().map(|outcome| {
         let bytes = reply_bytes(&outcome);
-        (true, bytes, ForwardFrame::Reply(0x73, outcome))
+        (true, bytes, ForwardFrame::Reply(0x73..0x74, outcome))
     });
-    std::iter::once(request).chain(replies).chain([batch()]).collect()
+    std::iter::once(request).chain(replies).chain([batch()]).chain(run()).collect()
+}
+
+/// A run of two commands, and its responses.
+fn run() -> [(bool, Bytes, ForwardFrame); 2] {
+    let body = Bytes::from_static(b"\x03\x00one\x01\x00b");
+    let request = ForwardRequest { count: 2, ..request() };
+    let applied = Of::Applied { index: 0x81, term: 0x82, response: body.clone() };
+    let reply = limited_reply(request.ids(), &applied, &FrameLimits::default());
+    [
+        (false, request_bytes(request, &body), ForwardFrame::Request(request, body)),
+        (true, reply, ForwardFrame::Reply(request.ids(), applied)),
+    ]
 }
 
 fn batch() -> (bool, Bytes, ForwardFrame) {
@@ -134,6 +149,10 @@ fn golden_forward_frames() {
         "3e00100039000000 0900000000000000 7100000000000000 0200000000000000 7400000000000000 \
          7500000000000000 7200000008000000 636f6d6d616e6473 0000000000000000 0000000000000000 \
          7200000001000000 62",
+        "3c00200008000000 0900000000000000 7100000000000000 7400000000000000 7500000000000000 \
+         7200000001010000 03006f6e65010062",
+        "3d00180008000000 8200000000000000 7100000000000000 8100000000000000 0002010000000000 \
+         03006f6e65010062",
     ];
 
     let samples = samples();
@@ -163,7 +182,8 @@ fn every_malformed_field_of_a_forward_is_refused() {
         (44, 2, kind),
         (44, 4, kind),
         (44, 0xff, kind),
-        (45, 1, Malformed::Reserved),
+        (45, 1, field("the count does not fit the body")),
+        (46, 1, Malformed::Reserved),
         (47, 0x80, Malformed::Reserved),
     ] {
         let mut bytes = good.to_vec();
@@ -195,7 +215,7 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
         for other in (0..=3).filter(|other| *other != good[33]) {
             assert_eq!(with(33, other), Err(certainty), "{outcome:?}");
         }
-        for at in 34..40 {
+        for at in 35..40 {
             assert_eq!(with(at, 1), Err(Malformed::Reserved));
         }
 
@@ -232,6 +252,24 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
 }
 
 #[test]
+fn a_run_has_only_commands_and_as_many_as_it_says() {
+    let [(_, request, _), (_, reply, _)] = run();
+    let misfit = Malformed::Field("the count does not fit the body");
+    for (replies, at, value, expected) in [
+        (false, 44, &[EntryKind::System as u8][..], Malformed::Field("a run of system entries")),
+        (false, 45, &[2], misfit),
+        (false, 48, &[4], misfit),
+        (false, 16, &(u64::MAX - 1).to_le_bytes(), Malformed::Order),
+        (true, 34, &[2], misfit),
+        (true, 16, &(u64::MAX - 1).to_le_bytes(), Malformed::Order),
+    ] {
+        let mut bytes = if replies { reply.to_vec() } else { request.to_vec() };
+        bytes[at..at + value.len()].copy_from_slice(value);
+        assert_eq!(decode(replies, bytes), Err(expected), "byte {at}");
+    }
+}
+
+#[test]
 fn texts_of_replies_are_utf8_and_short() {
     let bad = Malformed::Field("a text is too long or not UTF-8");
     let good = reply_bytes(&Of::Failed("the disk".to_owned()));
@@ -250,7 +288,7 @@ fn texts_of_replies_are_utf8_and_short() {
     // What is too long is told as far as it goes, and never cut within a letter.
     let told = decode(true, reply_bytes(&Of::Failed("ä".repeat(1000)))).expect("valid");
     let expected = Of::Failed("ä".repeat(512));
-    assert_eq!(told, Some(ForwardFrame::Reply(0x73, expected)));
+    assert_eq!(told, Some(ForwardFrame::Reply(0x73..0x74, expected)));
 }
 
 #[test]
@@ -279,9 +317,9 @@ fn a_response_over_the_limit_is_not_told() {
     let limits = FrameLimits { body: 8, ..FrameLimits::default() };
     let with = |response: &'static [u8]| {
         let outcome = Of::Applied { index: 1, term: 1, response: Bytes::from_static(response) };
-        decode(true, limited_reply(1, &outcome, &limits))
+        decode(true, limited_reply(1..2, &outcome, &limits))
     };
-    let not_kept = Ok(Some(ForwardFrame::Reply(1, Of::AnswerNotKept)));
+    let not_kept = Ok(Some(ForwardFrame::Reply(1..2, Of::AnswerNotKept)));
     assert_eq!(with(b"123456789"), not_kept);
     assert_ne!(with(b"12345678"), not_kept);
 }
@@ -323,5 +361,5 @@ fn large_commands_leave_the_limit_of_responses() {
     let response = vec![0; usual.body + 1].into();
     let (index, term) = (1, 1);
     let outcome = Of::Applied { index, term, response };
-    assert!(limited_reply(1, &outcome, &large).len() < usual.body);
+    assert!(limited_reply(1..2, &outcome, &large).len() < usual.body);
 }

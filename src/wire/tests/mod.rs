@@ -568,7 +568,7 @@ fn hello_is_pinned_and_comes_back() {
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"\xf8something new");
+    bytes.extend_from_slice(b"\xf0something new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
@@ -576,8 +576,8 @@ fn hello_tail_of_a_newer_version_is_ignored() {
 
 #[test]
 fn extensions_follow_the_addresses() {
-    for (lz4, forward_batches, bits) in [(true, false, 1), (false, true, 2)] {
-        let extensions = Extensions { lz4, forward_batches };
+    for bits in [1, 2, 8] {
+        let extensions = Extensions { lz4: bits == 1, forward_batches: bits == 2, forward_runs: bits == 8 };
         let extended = Hello { extensions, ..hello() };
         let bytes = extended.encode();
         assert_eq!(bytes[10..], [&hello().encode()[10..], &[bits]].concat());

@@ -96,12 +96,14 @@ impl Admission {
             return proposals.len();
         };
         let window = FIRST_WINDOW + GROWTH * (self.recent[0] + self.recent[1]);
-        let passes = |(before, proposal): &(u64, &PendingProposal)| {
+        let mut entries = unapplied;
+        let passes = |proposal: &&PendingProposal| {
+            entries += proposal.count as u64;
             let time = HORIZON.min(proposal.time_to_apply(now));
-            let in_time = (before + 1) as f64 * cost <= time as f64;
-            (*before < window && in_time) || *before == 0 || proposal.is_internal()
+            let in_time = entries as f64 * cost <= time as f64;
+            (entries <= window && in_time) || entries == 1 || proposal.is_internal()
         };
-        (unapplied..).zip(proposals).take_while(passes).count()
+        proposals.take_while(passes).count()
     }
 
     /// The commands that may wait for one sync that `took` this long,

@@ -17,7 +17,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::untyped::info::MachineInfo;
 use crate::state_machine::CommandError;
-use crate::types::{EntryKind, Limit, Micros, ReplicaId};
+use crate::types::{EntryKind, Limit, Micros, ReplicaId, run};
 use crate::wal::Medium;
 
 /// The largest payload that the driver decodes itself.
@@ -25,7 +25,7 @@ const SMALL: usize = 32 << 10;
 /// How long after the start of a turn it still does so.
 const EARLY: Micros = 5_000;
 
-/// The version that a proposal needs, or why it is invalid.
+/// The version that a command needs, or why it is invalid.
 type Verdict = Result<u16, CommandError>;
 
 /// The thread that decodes commands. It ends when this is dropped.
@@ -33,7 +33,16 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 
 struct Job {
     payload: Bytes,
-    verdict: OnceLock<Verdict>,
+    count: usize,
+    /// One for each command.
+    verdicts: OnceLock<Vec<Verdict>>,
+}
+
+impl Job {
+    fn run(&self, machine: &MachineInfo, may_be_large: bool, kind: EntryKind) {
+        let payloads = run::items(&self.payload, self.count);
+        self.verdicts.get_or_init(|| payloads.map(|payload| check(machine, may_be_large, kind, payload)).collect());
+    }
 }
 
 impl Decoder {
@@ -48,7 +57,7 @@ impl Decoder {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                job.verdict.get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
+                job.run(machine, large, EntryKind::Command);
                 inbox.request_turn();
             }
         })?;
@@ -68,16 +77,19 @@ pub(super) struct Decoding {
     /// A driver in virtual time has none, and decodes everything itself.
     decoder: Option<Decoder>,
     waiting: VecDeque<Waiting>,
+    count: usize,
     bytes: usize,
+    /// Scratch buffer, reused to avoid an allocation for each proposal.
+    verdicts: Vec<Verdict>,
 }
 
 impl Decoding {
     pub(super) fn new() -> Self {
-        Self { decoder: None, waiting: VecDeque::new(), bytes: 0 }
+        Self { decoder: None, waiting: VecDeque::new(), count: 0, bytes: 0, verdicts: Vec::new() }
     }
 
     pub(super) fn held(&self) -> usize {
-        self.waiting.len() + self.bytes
+        self.count + self.bytes
     }
 
     /// Refuses the proposals whose deadline is not after `time`. Returns the next deadline.
@@ -88,6 +100,7 @@ impl Decoding {
                 next = next.min(waiting.proposal.deadline);
                 self.waiting.push_back(waiting);
             } else {
+                self.count -= waiting.job.count;
                 self.bytes -= waiting.job.payload.len();
                 waiting.proposal.answer(Err(error.clone()));
             }
@@ -95,11 +108,11 @@ impl Decoding {
         next
     }
 
-    fn pop_decoded(&mut self) -> Option<(Waiting, Verdict)> {
-        let verdict = self.waiting.front()?.job.verdict.get()?.clone();
-        let first = self.waiting.pop_front()?;
+    fn pop_decoded(&mut self) -> Option<Waiting> {
+        let first = self.waiting.pop_front_if(|first| first.job.verdicts.get().is_some())?;
+        self.count -= first.job.count;
         self.bytes -= first.job.payload.len();
-        Some((first, verdict))
+        Some(first)
     }
 }
 
@@ -108,25 +121,23 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.proposals.decoding.decoder = Some(decoder);
     }
 
-    /// Queues the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
+    /// Takes the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
     pub(in crate::node::driver) fn decode_proposals(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
-        while let Some((decoded, verdict)) = self.proposals.decoding.pop_decoded() {
-            if let Some(proposal) = self.accept(decoded.proposal, decoded.from, verdict) {
-                self.proposals.queue(proposal);
-            }
+        while let Some(Waiting { proposal, from, job }) = self.proposals.decoding.pop_decoded() {
+            self.accept(proposal, from, job.verdicts.get().expect("it is decoded"));
         }
 
         let limit = self.log.max_entry_bytes();
         if proposals.iter().any(|own| own.payload.len() > limit) {
-            let all = std::mem::take(proposals).into_iter();
+            let all = std::mem::take(proposals).into_iter().flat_map(PendingProposal::singles);
             proposals.extend(all.filter_map(|own| fit_for_log(own, limit)));
         }
 
         // An upgrade may end while this node's own proposals wait, and later ones must not overtake them.
         let mut waiting = self.proposals.decoding.waiting.iter();
         if !proposals.is_empty() && (self.is_ahead() || waiting.any(|earlier| earlier.from.is_none())) {
-            for proposal in std::mem::take(proposals) {
-                proposals.extend(self.decode(now, proposal, None));
+            for proposal in proposals.drain(..) {
+                self.decode(now, proposal, None);
             }
         }
 
@@ -135,55 +146,75 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    /// Returns the proposal if it may go on at once. Otherwise it was refused, or waits.
-    pub(super) fn decode(
-        &mut self,
-        now: Now,
-        proposal: PendingProposal,
-        from: Option<ReplicaId>,
-    ) -> Option<PendingProposal> {
-        let decoding = &mut self.proposals.decoding;
-        let len = proposal.payload.len();
-        let decoder = decoding.decoder.as_ref().filter(|_| {
-            proposal.kind == EntryKind::Command && (len > SMALL || self.context.clock.now() > now.mono + EARLY)
-        });
-        let machine = self.context.machine;
-        let large = self.context.options.large_commands;
-        let check_here = || check(machine, large, proposal.kind, &proposal.payload);
-
-        if decoder.is_none() && decoding.waiting.is_empty() {
-            let verdict = check_here();
-            return self.accept(proposal, from, verdict);
+    /// Decodes as many commands of a proposal as the driver may. The others wait.
+    pub(super) fn decode(&mut self, now: Now, mut proposal: PendingProposal, from: Option<ReplicaId>) {
+        let mut verdicts = std::mem::take(&mut self.proposals.decoding.verdicts);
+        if self.proposals.decoding.waiting.is_empty() {
+            let NodeContext { machine, options, .. } = &*self.context;
+            let payloads = run::items(&proposal.payload, proposal.count);
+            let payloads = payloads.take_while(|payload| self.decodes_here(now, proposal.kind, payload));
+            verdicts.extend(payloads.map(|payload| check(machine, options.large_commands, proposal.kind, payload)));
         }
 
-        let budgets = &self.context.options.budgets;
-        let exceeds_bytes = !decoding.waiting.is_empty() && decoding.bytes + len > budgets.uncommitted_bytes;
-        if decoding.waiting.len() >= budgets.queued || exceeds_bytes {
-            proposal.answer(Err(Limit::Queue.reached()));
-            return None;
+        if verdicts.len() == proposal.count {
+            self.accept(proposal, from, &verdicts);
+        } else {
+            if !verdicts.is_empty() {
+                self.accept(proposal.split_to(verdicts.len()), from, &verdicts);
+            }
+            self.decode_later(now, proposal, from);
         }
 
-        let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
-        if decoder.is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
-            job.verdict.get_or_init(check_here);
-        }
-        self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
-        decoding.bytes += len;
-        decoding.waiting.push_back(Waiting { proposal, from, job });
-        None
+        verdicts.clear();
+        self.proposals.decoding.verdicts = verdicts;
     }
 
-    /// Refuses a proposal that is invalid or needs a later version, and returns any other.
-    fn accept(&self, proposal: PendingProposal, from: Option<ReplicaId>, verdict: Verdict) -> Option<PendingProposal> {
-        if let (Some(from), Err(CommandError { field, why })) = (from, &verdict) {
-            tracing::warn!(%from, field, why, "a forwarded proposal is refused");
+    fn decodes_here(&self, now: Now, kind: EntryKind, payload: &[u8]) -> bool {
+        self.proposals.decoding.decoder.is_none()
+            || kind != EntryKind::Command
+            || (payload.len() <= SMALL && self.context.clock.now() <= now.mono + EARLY)
+    }
+
+    /// Lets a proposal wait for the decoder, or for those before it.
+    fn decode_later(&mut self, now: Now, proposal: PendingProposal, from: Option<ReplicaId>) {
+        let count = proposal.count;
+        let len = proposal.payload.len();
+        let is_quick = count == 1 && self.decodes_here(now, proposal.kind, &proposal.payload);
+        let decoding = &mut self.proposals.decoding;
+        let budgets = &self.context.options.budgets;
+        let is_over = decoding.count + count > budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
+        if is_over && !decoding.waiting.is_empty() {
+            return proposal.answer(Err(Limit::Queue.reached()));
         }
-        let needed = verdict.map_err(ProposeError::from);
-        if let Err(error) = needed.and_then(|needed| self.check_version(needed)) {
-            proposal.answer(Err(error));
-            return None;
+
+        let job = Arc::new(Job { payload: proposal.payload.clone(), count, verdicts: OnceLock::new() });
+        if is_quick || decoding.decoder.as_ref().is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
+            job.run(self.context.machine, self.context.options.large_commands, proposal.kind);
         }
-        fit_for_log(proposal, self.log.max_entry_bytes())
+        self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
+        decoding.count += count;
+        decoding.bytes += len;
+        decoding.waiting.push_back(Waiting { proposal, from, job });
+    }
+
+    /// Refuses the commands that are invalid or need a later version, and lets the others go on.
+    fn accept(&mut self, proposal: PendingProposal, from: Option<ReplicaId>, verdicts: &[Verdict]) {
+        let limit = self.log.max_entry_bytes();
+        let latest = verdicts.iter().try_fold(0, |latest, verdict| Some(latest.max(*verdict.as_ref().ok()?)));
+        if latest.is_some_and(|needed| self.check_version(needed).is_ok()) && proposal.payload.len() <= limit {
+            return self.proposals.decoded.push(proposal);
+        }
+
+        for (proposal, verdict) in proposal.singles().zip(verdicts) {
+            if let (Some(from), Err(CommandError { field, why })) = (from, verdict) {
+                tracing::warn!(%from, field, why, "a forwarded proposal is refused");
+            }
+            let needed = verdict.clone().map_err(ProposeError::from);
+            match needed.and_then(|needed| self.check_version(needed)) {
+                Ok(()) => self.proposals.decoded.extend(fit_for_log(proposal, limit)),
+                Err(error) => proposal.answer(Err(error)),
+            }
+        }
     }
 }
 
@@ -201,7 +232,7 @@ fn fit_for_log(proposal: PendingProposal, max_entry_bytes: usize) -> Option<Pend
 
 /// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
 /// a newer release may have made it.
-fn check(machine: &MachineInfo, may_be_large: bool, kind: EntryKind, payload: &Bytes) -> Verdict {
+fn check(machine: &MachineInfo, may_be_large: bool, kind: EntryKind, payload: &[u8]) -> Verdict {
     let wrong = |field: &str, why: String| CommandError { field: field.to_owned(), why };
     match kind {
         EntryKind::Command => {

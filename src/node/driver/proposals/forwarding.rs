@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use super::ordering_labels::Labels;
 use crate::error::ProposeError;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, Unsent};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, RaftNetwork, Recipient, Unsent};
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::health::room_answer;
 use crate::node::inbox::{Inbox, Queues};
 use crate::node::proposal::envelope::is_large;
-use crate::node::proposal::forwarded::LeaderAnswer;
+use crate::node::proposal::forwarded::{LeaderAnswer, Ticket};
 use crate::node::proposal::ordering::new_number;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::{Label, Proposer};
-use crate::node::proposal::trace::Trace;
+use crate::node::proposal::trace::{self, Trace};
 use crate::types::{Limit, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::{ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY};
@@ -26,6 +26,32 @@ struct ReturnPath {
     inbox: Arc<Inbox>,
     /// The answer to a proposal that cannot be sent. Its caller may reach the leader where this node does not.
     refusal: ProposeError,
+}
+
+/// A forwarded proposal, until the leader answers.
+struct Sent {
+    path: Arc<ReturnPath>,
+    ticket: Ticket,
+    at: Micros,
+    /// `None` once it is answered.
+    proposal: Option<Box<PendingProposal>>,
+}
+
+impl Recipient for Sent {
+    fn answer(&mut self, _: usize, answer: Forwarded) {
+        let Some(proposal) = self.proposal.take() else { return };
+        let outcome = answer.unwrap_or_else(|Unsent| self.path.refusal.clone().into());
+        let answer = LeaderAnswer { ticket: self.ticket, sent: self.at, proposal, outcome };
+        self.path.inbox.enqueue(|queues| queues.leader_answers.push(answer));
+    }
+
+    fn split_to(&mut self, front: usize) -> ForwardReply {
+        let proposal = self.proposal.as_mut().map(|run| Box::new(run.split_to(front)));
+        ForwardReply::to(
+            Self { path: Arc::clone(&self.path), ticket: self.ticket.of_part(), at: self.at, proposal },
+            front,
+        )
+    }
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -109,10 +135,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return forward.reply.answer(Ok(answer));
         }
 
+        let count = forward.reply.count();
+        if count > 1 && trace::is_enabled() {
+            // Each command gets spans of its own.
+            return forward.singles().for_each(|single| self.receive_forwarded(now, from, single));
+        }
+
         let Forward { kind, payload, patience: timeout, reply, line, .. } = forward;
         let label = line.and_then(|at| Label::of(at.number));
         let position = match line.filter(|at| !Label::is_single(at.number)) {
-            Some(at) => match self.proposals.peer_streams.enter(from.node, at) {
+            Some(at) => match self.proposals.peer_streams.enter(from.node, at, count) {
                 Some(position) => Some(position),
                 None => return reply.answer(Ok(ForwardOutcome::Overtaking)),
             },
@@ -123,13 +155,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let deadline = now.mono.saturating_add(timeout);
         let reply = Reply::Peer(reply, self.context.machine.response_to_peer);
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
+        proposal.count = count;
         proposal.position = position;
         proposal.proposer = Proposer::Peer(from.node, label);
         proposal.trace = Trace::of_peer(self.context.me.node, from);
-
-        if let Some(proposal) = self.decode(now, proposal, Some(from)) {
-            self.proposals.queue(proposal);
-        }
+        self.decode(now, proposal, Some(from));
     }
 }
 
@@ -148,6 +178,17 @@ fn add_forward(
         return proposal.answer(Err(ProposeError::Deadline));
     }
 
+    // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
+    let count = proposal.count;
+    let budgets = &context.options.budgets;
+    let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
+    if count > 1 && limit.is_some_and(|limit| !context.forwarded.has_room(count, proposal.payload.len(), limit)) {
+        for single in proposal.singles() {
+            add_forward(context, labels, now, leader, Box::new(single), path, batch);
+        }
+        return;
+    }
+
     let label = labels.choose(now.mono, &proposal);
     let line = match &proposal.position {
         Some(position) => match position.forward_to(leader, label) {
@@ -157,10 +198,7 @@ fn add_forward(
         None => label.map(|label| InLine { number: label.single(new_number()), place: 0 }),
     };
 
-    // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
-    let budgets = &context.options.budgets;
-    let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
-    let Some(ticket) = context.forwarded.sending(proposal.payload.len(), limit) else {
+    let Some(ticket) = context.forwarded.sending(count, proposal.payload.len(), limit) else {
         return proposal.answer(Err(Limit::Forwards.reached()));
     };
 
@@ -177,11 +215,7 @@ fn add_forward(
         kind: proposal.kind,
         payload: std::mem::take(&mut proposal.payload),
         patience: Duration::from_micros(left),
-        reply: ForwardReply::new(move |answer| {
-            let unsent = |Unsent| path.refusal.clone().into();
-            let answer = LeaderAnswer { ticket, sent: now.mono, proposal, outcome: answer.unwrap_or_else(unsent) };
-            path.inbox.enqueue(|queues| queues.leader_answers.push(answer));
-        }),
+        reply: ForwardReply::to(Sent { path, ticket, at: now.mono, proposal: Some(proposal) }, count),
     };
     batch.push(forward);
 }

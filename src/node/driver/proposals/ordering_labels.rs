@@ -72,12 +72,12 @@ impl Labels {
             let first = OpenCommands { count: 0, label };
             let open = self.proposers.entry(proposal.proposer).or_insert(first);
             debug_assert_eq!(open.label, label);
-            open.count += 1;
+            open.count += proposal.count;
         }
         self.latest_deadline = self.latest_deadline.max(proposal.deadline);
         match self.periods.back_mut() {
-            Some(period) if now < period.start + PERIOD => period.open += 1,
-            _ => self.periods.push_back(Period { start: now, open: 1 }),
+            Some(period) if now < period.start + PERIOD => period.open += proposal.count,
+            _ => self.periods.push_back(Period { start: now, open: proposal.count }),
         }
     }
 
@@ -88,14 +88,14 @@ impl Labels {
         }
 
         if let Entry::Occupied(mut open) = self.proposers.entry(proposal.proposer) {
-            open.get_mut().count -= 1;
+            open.get_mut().count -= proposal.count;
             if open.get().count == 0 {
                 open.remove();
             }
         }
 
         let later = self.periods.partition_point(|period| period.start <= sent);
-        self.periods[later - 1].open -= 1;
+        self.periods[later - 1].open -= proposal.count;
         let is_answered = |period: &mut Period| period.open == 0;
         while self.periods.pop_front_if(is_answered).is_some() {}
         if self.periods.is_empty() {

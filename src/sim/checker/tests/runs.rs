@@ -272,7 +272,7 @@ impl Rig {
         let state = ReplicaState::new(Registers::default());
         let context = simulated_context(me, state, Default::default(), NodeOptions::default(), ContextParts::default());
         Self {
-            clients: Clients::new(1, false),
+            clients: Clients::new(1, &Default::default()),
             invariants: Invariants::new(false),
             route: Route::Direct,
             context: Arc::new(context),
