@@ -8,6 +8,8 @@ pub(crate) struct Case {
     /// Lost packets in a million, in each direction.
     pub(crate) lost_ppm: u64,
     pub(crate) clients: usize,
+    /// The commands that a client sends together.
+    pub(crate) batch: usize,
     /// Bytes of a command.
     pub(crate) bytes: usize,
     pub(crate) nodes: u8,
@@ -27,7 +29,7 @@ pub(crate) const CASES: [Case; 7] = [
 pub(crate) const DISTANT: Case = case(30, 0, 1024, 1 << 10);
 
 pub(crate) const fn case(round_trip_ms: u64, lost_ppm: u64, clients: usize, bytes: usize) -> Case {
-    Case { round_trip_ms, lost_ppm, clients, bytes, nodes: 3 }
+    Case { round_trip_ms, lost_ppm, clients, batch: 1, bytes, nodes: 3 }
 }
 
 impl fmt::Display for Case {
@@ -35,6 +37,9 @@ impl fmt::Display for Case {
         let ms = self.round_trip_ms;
         let lost = self.lost_ppm as f64 / 1e4;
         write!(f, "{ms} ms, {lost} % lost, {} x {} B", self.clients, self.bytes)?;
+        if self.batch > 1 {
+            write!(f, ", batches of {}", self.batch)?;
+        }
         match self.nodes {
             3 => Ok(()),
             nodes => write!(f, ", {nodes} nodes"),

@@ -8,12 +8,12 @@ use tokio::task::JoinSet;
 
 /// What takes proposals.
 pub(crate) trait Propose: Send + Sync + 'static {
-    /// Returns once a command is committed and applied.
+    /// Returns once a command, or a whole batch, is committed and applied.
     fn propose(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// Lets the clients propose for `lead` and `span`, and returns the latency of each command that was answered within the
-/// span. So a side with a high latency is not charged for the start and the end of its clients.
+/// Lets the clients propose for `lead` and `span`, and returns the latency of each proposal that was answered within
+/// the span. So a side with a high latency is not charged for the start and the end of its clients.
 pub(crate) async fn run<P: Propose>(side: &Arc<P>, clients: usize, [lead, span]: [Duration; 2]) -> Vec<Duration> {
     let mut tasks = JoinSet::new();
     let from = Instant::now() + lead;

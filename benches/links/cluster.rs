@@ -17,7 +17,8 @@ use crate::clients::Propose;
 use crate::commands::Commands;
 use crate::counter::Counter;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const OPTIONS: ProposeOptions = ProposeOptions { deadline: Some(TIMEOUT), forward: true };
 
 type Bound = Result<RaftTransport, TransportError>;
 
@@ -213,15 +214,14 @@ pub(crate) async fn until(done: impl Fn() -> bool) -> Duration {
 }
 
 pub(crate) struct Proposer {
-    node: RaftNode<Counter>,
-    commands: Commands,
-    answered: Arc<AtomicU64>,
+    pub(crate) node: RaftNode<Counter>,
+    pub(crate) commands: Commands,
+    pub(crate) answered: Arc<AtomicU64>,
 }
 
 impl Propose for Proposer {
     async fn propose(&self) {
-        let options = ProposeOptions { deadline: Some(TIMEOUT), forward: true };
-        let answer = self.node.propose_with(self.commands.next(), options).await;
+        let answer = self.node.propose_with(self.commands.next(), OPTIONS).await;
         answer.expect("the leader keeps leading and takes every command");
         self.answered.fetch_add(1, Ordering::Relaxed);
     }

@@ -22,6 +22,13 @@ impl Commands {
     pub(crate) fn next(&self) -> Bytes {
         self.all[self.taken.fetch_add(1, Ordering::Relaxed) % self.all.len()].clone()
     }
+
+    /// The next `count` commands. They are taken at once, so that the clients do not contend for each.
+    #[allow(dead_code, reason = "only benches/peers uses it")]
+    pub(crate) fn next_batch(&self, count: usize) -> impl Iterator<Item = Bytes> {
+        let first = self.taken.fetch_add(count, Ordering::Relaxed) % self.all.len();
+        self.all[first..].iter().chain(self.all.iter().cycle()).take(count).cloned()
+    }
 }
 
 impl FromIterator<Bytes> for Commands {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
+use crate::batches::Batching::{Pipeline, ProposeBatch};
 use crate::cases::{CASES, Case, case};
 use crate::forwarder::{JUMBO_MTU, Link};
 use crate::openraft_cluster::Parts::{Deployed, Minimal};
@@ -13,11 +14,11 @@ use crate::sides::{Library, Sample, Settings, Side};
 pub(crate) type Named = (&'static str, Library);
 
 pub(crate) const SIDES: [Named; 5] = [
-    ("conveyor-raft", Library::Ours(Settings::Defaults)),
-    ("conveyor-raft, LZ4", Library::Ours(Settings::Lz4)),
+    ("conveyor-raft", Library::Ours(Settings::Defaults, None)),
+    ("conveyor-raft, LZ4", Library::Ours(Settings::Lz4, None)),
     ("openraft, tonic and raft-log", Library::Openraft(Deployed, "cubic")),
     ("openraft, minimal", Library::Openraft(Minimal, "cubic")),
-    ("conveyor-raft, direct writes", Library::Ours(Settings::DirectWrites)),
+    ("conveyor-raft, direct writes", Library::Ours(Settings::DirectWrites, None)),
 ];
 /// Between regions the minimal side gets the congestion control that suits such links best.
 const WITH_BBR: Named = ("openraft, minimal, TCP BBR", Library::Openraft(Minimal, "bbr"));
@@ -29,6 +30,22 @@ const LASTING: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)
 
 /// Most services have few commands in flight.
 const FEW_CLIENTS: [usize; 3] = [1, 16, 128];
+
+const BATCH_SIDES: [Named; 3] = [
+    ("conveyor-raft, pipelines", Library::Ours(Settings::Defaults, Some(Pipeline))),
+    ("conveyor-raft, propose_batch", Library::Ours(Settings::Defaults, Some(ProposeBatch))),
+    SIDES[3],
+];
+const BATCH_CASES: [Case; 5] = [
+    Case { batch: 256, ..case(1, 0, 32, 16) },
+    Case { batch: 256, ..case(1, 0, 32, 128) },
+    Case { batch: 256, ..case(1, 0, 32, 1 << 10) },
+    Case { batch: 3, ..case(1, 0, 32, 16) },
+    // The pipelines of 32 clients would exceed `Budgets::queued`, and the leader would refuse commands.
+    Case { batch: 10_000, ..case(1, 0, 4, 16) },
+];
+/// The lead and the span with batches. Only whole ones count, so the span must hold many.
+const BATCH_TIMING: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(1500)];
 
 /// The least, the median and the greatest.
 pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
@@ -64,21 +81,32 @@ fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     }
 }
 
-/// The sides alternate, so that all meet the same disturbances.
 async fn compare_sides(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], case: Case) {
     let timing = match case.round_trip_ms {
         0 | 1 => [150, 500],
         _ => [400, 800],
     };
-    let timing = timing.map(Duration::from_millis);
+    take_turns(servers, folder, libraries, case, timing.map(Duration::from_millis), 9).await;
+}
+
+/// The sides alternate, so that all meet the same disturbances. Returns the samples of each side.
+async fn take_turns(
+    servers: &Runtime,
+    folder: &Path,
+    libraries: &[(Named, Link)],
+    case: Case,
+    timing: [Duration; 2],
+    rounds: usize,
+) -> Vec<Vec<Sample>> {
     let mut sides = start(servers, folder, libraries, case, timing).await;
-    take_samples(&mut sides, case, timing).await;
+    let samples = take_samples(&mut sides, case, timing, rounds).await;
     if case.round_trip_ms > 0 {
         let sides = sides.iter().zip(libraries);
         let payloads: Vec<_> = sides.map(|((_, side), (_, link))| side.check_packets(link.mtu)).collect();
         println!("the sides' packets carry {payloads:?} bytes");
     }
     finish(sides).await;
+    samples
 }
 
 /// Starts the sides, and only then warms them up, so that none rests for longer before its first sample.
@@ -101,15 +129,21 @@ async fn start(
     sides
 }
 
-/// Prints the sides' figures.
-async fn take_samples(sides: &mut [(Named, Side)], case: Case, timing: [Duration; 2]) {
+/// Prints the sides' figures, and returns their samples.
+async fn take_samples(
+    sides: &mut [(Named, Side)],
+    case: Case,
+    timing: [Duration; 2],
+    rounds: usize,
+) -> Vec<Vec<Sample>> {
     let mut samples: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
-    for nth in order(sides.len(), 9) {
+    for nth in order(sides.len(), rounds) {
         samples[nth].push(sides[nth].1.run(timing).await);
     }
     for ((named, _), samples) in sides.iter().zip(&samples) {
         report(case, *named, samples);
     }
+    samples
 }
 
 async fn finish(sides: Vec<(Named, Side)>) {
@@ -175,6 +209,22 @@ pub(crate) async fn few_clients(servers: &Runtime, folder: &Path, counts: &[usiz
         // LZ4 and direct writes are for large batches.
         let sides = [0, 2, 3].map(|nth| (SIDES[nth], Link::of(case)));
         compare_sides(servers, folder, &sides, case).await;
+    }
+}
+
+/// Measures these rows of [`BATCH_CASES`], counted from 1, or all. Rates count commands, and latencies are of whole
+/// batches. A ratio is taken within each round, whose samples met the most similar disturbances.
+pub(crate) async fn batches(servers: &Runtime, folder: &Path, rows: &[usize]) {
+    for case in chosen(&BATCH_CASES, rows) {
+        let sides = BATCH_SIDES.map(|side| (side, Link::of(case)));
+        let samples = take_turns(servers, folder, &sides, case, BATCH_TIMING, 3).await;
+
+        let (openraft, ours) = samples.split_last().expect("openraft is the last side");
+        for ((name, _), ours) in BATCH_SIDES.iter().zip(ours) {
+            let ratios = ours.iter().zip(openraft).map(|(ours, theirs)| ours.per_second / theirs.per_second);
+            let [low, ratio, high] = spread(ratios);
+            println!("counter, {case}: {name}: {ratio:.2} times the minimal openraft ({low:.2} to {high:.2})");
+        }
     }
 }
 

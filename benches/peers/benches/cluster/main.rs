@@ -22,6 +22,7 @@ mod random;
 #[path = "../../../links/threads.rs"]
 mod threads;
 
+mod batches;
 mod compare;
 mod compression;
 mod forwarder;
@@ -62,10 +63,11 @@ fn main() {
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder, &numbers)),
         Some("clients") => clients.block_on(compare::few_clients(&servers, folder, &numbers)),
+        Some("batches") => clients.block_on(compare::batches(&servers, folder, &numbers)),
         Some("compression") => clients.block_on(compression::measure(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
         _ => {
-            eprintln!("name a part: map, network, jumbo, clients, compression or loopback");
+            eprintln!("name a part: map, network, jumbo, clients, batches, compression or loopback");
             std::process::exit(2);
         }
     }

@@ -117,7 +117,7 @@ impl Side {
     async fn start(servers: &Runtime, folder: &Path, library: Library) -> Self {
         let network = Network::new(CASE.nodes, Link::of(CASE));
         let cluster = match library {
-            Library::Ours(settings) => {
+            Library::Ours(settings, _) => {
                 let mut setup = network.setup();
                 settings.apply(&mut setup);
                 setup.snapshots.every_entries = INTERVAL;

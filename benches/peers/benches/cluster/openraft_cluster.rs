@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use conveyor_raft::quic::certs::GeneratedCerts;
 use conveyor_raft::snapshot::SnapshotOptions;
+use futures_util::TryStreamExt;
 use openraft::impls::EmptyNode;
+use openraft::raft::WriteOption;
 use openraft::{Config, Raft, ReadPolicy, SnapshotPolicy};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -59,6 +61,8 @@ pub(crate) struct OpenraftCluster {
     /// The first one leads.
     members: Vec<Member>,
     commands: Commands,
+    /// The commands of a proposal.
+    batch: usize,
     answered: AtomicU64,
     _folder: TempDir,
 }
@@ -159,7 +163,13 @@ impl OpenraftCluster {
         let leader = members[0].node.wait(TIMEOUT);
         let applied = leader.applied_index_at_least(Some(1), "it commits").await;
         applied.expect("the leader commits its first entry");
-        Self { members, commands: Commands::of(case.bytes), answered: AtomicU64::new(0), _folder: folder }
+        Self {
+            members,
+            commands: Commands::of(case.bytes),
+            batch: case.batch,
+            answered: AtomicU64::new(0),
+            _folder: folder,
+        }
     }
 
     /// The commands that the slowest node and the fastest have applied.
@@ -185,6 +195,20 @@ impl OpenraftCluster {
         answer.data
     }
 
+    async fn commit_batch(&self) {
+        let commands = self.commands.next_batch(self.batch).map(Command);
+        let results = self.members[0].node.client_write_many(commands, WriteOption::default()).await;
+        let mut results = results.expect("the leader runs");
+        let mut responses = 0;
+        while let Some(result) = results.try_next().await.expect("the leader runs") {
+            result.expect("the leader keeps leading and takes every command");
+            responses += 1;
+        }
+
+        assert_eq!(responses, self.batch, "every command has a response");
+        self.answered.fetch_add(responses as u64, Ordering::Relaxed);
+    }
+
     /// Fails unless every node has applied every command that was answered.
     pub(crate) async fn finish(&self) {
         let answered = self.answered.load(Ordering::Relaxed);
@@ -200,7 +224,11 @@ impl OpenraftCluster {
 
 impl Propose for OpenraftCluster {
     async fn propose(&self) {
-        self.commit(Command(self.commands.next())).await;
+        if self.batch > 1 {
+            self.commit_batch().await;
+        } else {
+            self.commit(Command(self.commands.next())).await;
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use conveyor_raft::network::LinkClass;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
+use crate::batches::{BatchProposer, Batching};
 use crate::cases::Case;
 use crate::clients;
 use crate::cluster::{Nodes, Setup};
@@ -48,13 +49,14 @@ impl Settings {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Library {
-    Ours(Settings),
+    /// With its way to send a batch, if the case has batches.
+    Ours(Settings, Option<Batching>),
     /// With the name of the kernel's congestion control.
     Openraft(Parts, &'static str),
 }
 
 enum Cluster {
-    Ours(Box<Nodes>),
+    Ours(Box<Nodes>, Option<Batching>),
     Openraft(Arc<OpenraftCluster>),
 }
 
@@ -62,7 +64,7 @@ impl Cluster {
     /// The syncs of all nodes' logs together.
     fn syncs(&self) -> u64 {
         match self {
-            Self::Ours(ours) => ours.nodes.iter().map(|node| node.status().syncs).sum(),
+            Self::Ours(ours, _) => ours.nodes.iter().map(|node| node.status().syncs).sum(),
             Self::Openraft(openraft) => openraft.syncs(),
         }
     }
@@ -74,7 +76,7 @@ impl Cluster {
         let mut longest = Duration::ZERO;
         while begun.elapsed() < lead + span {
             let [slowest, fastest] = match self {
-                Self::Ours(nodes) => nodes.progress(),
+                Self::Ours(nodes, _) => nodes.progress(),
                 Self::Openraft(cluster) => cluster.progress(),
             };
             unapplied.push_back((fastest, Instant::now()));
@@ -87,12 +89,18 @@ impl Cluster {
         longest
     }
 
-    /// The latencies of the commands that were answered within the span.
+    /// The latencies of the commands or batches that were answered within the span.
     async fn load(&self, case: Case, timing: [Duration; 2]) -> Vec<Duration> {
         match self {
-            Self::Ours(nodes) => {
-                let leader = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
-                clients::run(&leader, case.clients, timing).await
+            Self::Ours(nodes, batching) => {
+                let proposer = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
+                match *batching {
+                    None => clients::run(&proposer, case.clients, timing).await,
+                    Some(batching) => {
+                        let proposer = Arc::new(BatchProposer { proposer, batching, size: case.batch });
+                        clients::run(&proposer, case.clients, timing).await
+                    }
+                }
             }
             Self::Openraft(cluster) => clients::run(cluster, case.clients, timing).await,
         }
@@ -151,13 +159,13 @@ impl Side {
     pub(crate) async fn start(servers: &Runtime, folder: &Path, library: Library, case: Case, link: Link) -> Self {
         let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
         let cluster = match library {
-            Library::Ours(settings) => {
+            Library::Ours(settings, batching) => {
                 let mut setup = match &network {
                     Some(network) => network.setup(),
                     None => on_loopback(),
                 };
                 settings.apply(&mut setup);
-                Cluster::Ours(Box::new(Nodes::start(folder, setup).await))
+                Cluster::Ours(Box::new(Nodes::start(folder, setup).await), batching)
             }
             Library::Openraft(parts, tcp) => {
                 let hosts = network.as_ref().map_or(Vec::new(), |network| network.hosts.clone());
@@ -172,7 +180,7 @@ impl Side {
     pub(crate) async fn fill_logs(sides: &[&Self]) {
         let mut ours: Vec<&Nodes> = Vec::new();
         for side in sides {
-            if let Cluster::Ours(nodes) = &side.cluster {
+            if let Cluster::Ours(nodes, _) = &side.cluster {
                 ours.push(nodes);
             }
         }
@@ -209,7 +217,7 @@ impl Side {
     /// The payload of the largest packets that the leader sends to each follower: QUIC's datagram or TCP's segment.
     fn packet_sizes(&self, network: &Network) -> Vec<u16> {
         match &self.cluster {
-            Cluster::Ours(nodes) => {
+            Cluster::Ours(nodes, _) => {
                 let links = nodes.leader().transport_stats();
                 let links = links.iter().filter(|link| link.dialled && link.class == LinkClass::Data);
                 links.map(|link| link.mtu).collect()
@@ -235,8 +243,9 @@ impl Side {
             self.sync_rate(timing)
         );
         times.sort_unstable();
-        self.commits += times.len();
-        let per_second = times.len() as f64 / timing[1].as_secs_f64();
+        let commits = times.len() * self.case.batch;
+        self.commits += commits;
+        let per_second = commits as f64 / timing[1].as_secs_f64();
         let percentile_ms = |percent: usize| {
             let time = times.get(times.len() * percent / 100).unwrap_or(&timing[1]);
             time.as_secs_f64() * 1e3
@@ -260,7 +269,7 @@ impl Side {
             assert!(totals.bytes >= least, "traffic bypassed the forwarder");
         }
         match self.cluster {
-            Cluster::Ours(nodes) => nodes.finish().await,
+            Cluster::Ours(nodes, _) => nodes.finish().await,
             Cluster::Openraft(cluster) => cluster.finish().await,
         }
     }

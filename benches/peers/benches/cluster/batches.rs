@@ -1,0 +1,53 @@
+//! The ways to send conveyor-raft a batch.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use conveyor_raft::node::PipelineTicket;
+
+use crate::clients::Propose;
+use crate::cluster::{OPTIONS, Proposer, TIMEOUT};
+
+#[derive(Clone, Copy)]
+pub(crate) enum Batching {
+    /// A pipeline for each batch. It has no session, and neither has openraft.
+    Pipeline,
+    ProposeBatch,
+}
+
+pub(crate) struct BatchProposer {
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) batching: Batching,
+    /// The commands of a batch.
+    pub(crate) size: usize,
+}
+
+impl Propose for BatchProposer {
+    async fn propose(&self) {
+        let Proposer { node, commands, answered } = &*self.proposer;
+        let commands = commands.next_batch(self.size);
+        let responses = match self.batching {
+            Batching::Pipeline => {
+                let (pipeline, mut outcomes) = node.pipeline();
+                for (ticket, command) in (0..).zip(commands) {
+                    pipeline.submit(PipelineTicket { ticket, ..Default::default() }, &command, OPTIONS);
+                }
+                drop(pipeline);
+
+                let mut received = Vec::with_capacity(self.size);
+                while outcomes.receive(&mut received, self.size).await > 0 {}
+                for (_, outcome) in &received {
+                    outcome.as_ref().expect("the leader keeps leading and takes every command");
+                }
+                received.len()
+            }
+            Batching::ProposeBatch => {
+                let outcomes = node.propose_batch_within(commands.collect(), TIMEOUT).await;
+                outcomes.expect("the leader takes every command").iter().flatten().count()
+            }
+        };
+
+        assert_eq!(responses, self.size, "every command has a response");
+        answered.fetch_add(responses as u64, Ordering::Relaxed);
+    }
+}
