@@ -67,7 +67,8 @@ const DIGEST_BITS: u32 = 112;
 /// field. Both checks go by samples, and follow the first 32 levels of nesting. Within `flatten`, `tag` and `untagged`
 /// they can miss a field that only one of several variants has lost. In a state, a zero, `false` and an empty text
 /// count as no value, and so does a map of such values whose keys could be the names of fields. A replay misses a
-/// rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field.
+/// rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field or still writes the
+/// old name.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that

@@ -37,7 +37,8 @@ pub(super) enum Counted {
     All,
     /// Only those whose struct writes a field that was not stored. A newer program may add fields, but not rename them.
     Renamed,
-    /// As `Renamed`. A zero or an empty text counts too if `None` takes its place, as in a condition that is lost.
+    /// As `Renamed`, but only those of a field that is no longer written. A zero or an empty text counts too if `None`
+    /// takes its place, as in a condition that is lost.
     RenamedInCommand,
 }
 
@@ -203,6 +204,11 @@ impl StoredFields {
                 // The last field is probed, since the first may be a struct's tag, which is never read.
                 lost.insert(self.outermost_unwritten(at), sample.probe);
             }
+        }
+
+        if counted == Counted::RenamedInCommand {
+            // A field that keeps its name was not renamed. A command may write it and never read it, as a struct's tag.
+            lost.retain(|at, _| !self.fields[*at].is_written && !self.fields[*at].is_skipped);
         }
 
         // Each probe decodes the whole value, so a first round without any leaves only the losses that may count.

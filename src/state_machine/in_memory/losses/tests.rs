@@ -268,3 +268,27 @@ fn a_replay_stops_only_at_a_renamed_field_with_a_value() {
         assert_in_each_form!(lost_in_replay::<User>(=> stored), expected);
     }
 }
+
+#[test]
+fn a_command_may_gain_a_field_beside_one_that_it_writes_and_never_reads() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Purchase {
+        #[serde(skip_deserializing)]
+        trace: String,
+        #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+        span: Option<u8>,
+        #[serde(default)]
+        urgent: bool,
+    }
+
+    for (stored, expected) in [
+        (json!({"type": "Purchase", "trace": "a"}), ""),
+        (json!({"type": "Purchase", "trace": "", "span": 1}), ""),
+        (json!({"type": "Order", "trace": ""}), ""),
+        (json!({"type": "Purchase", "trace": "a", "hurry": true}), "hurry"),
+    ] {
+        assert_eq!(lost_in_replay::<Purchase>(&stored), expected, "{stored}");
+        assert_eq!(lost_in_replay::<Tagged<Purchase>>(&tagged(stored)), expected);
+    }
+}
