@@ -292,3 +292,20 @@ fn a_command_may_gain_a_field_beside_one_that_it_writes_and_never_reads() {
         assert_eq!(lost_in_replay::<Tagged<Purchase>>(&tagged(stored)), expected);
     }
 }
+
+#[test]
+fn a_replay_names_the_cure_for_a_removed_field_beside_a_new_one() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Job {
+        #[serde(default, skip_serializing, rename = "comment")]
+        _comment: String,
+        #[serde(default)]
+        urgent: bool,
+    }
+
+    let stored = json!({"comment": "a"});
+    let bytes = to_bytes(&stored).expect("encoded");
+    let refused = replaying(|| InMemory::<Any<User>>::decode(&bytes).map(drop)).expect_err("refused");
+    assert!(refused.why.contains("skip_serializing"), "{refused}");
+    assert_in_each_form!(lost_in_replay::<Job>(=> stored), "");
+}
