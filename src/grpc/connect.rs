@@ -160,6 +160,11 @@ fn classify_tls_error(error: io::Error) -> io::Error {
              intermediates must follow it in the node's file"
                 .to_owned()
         }
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownRevocationStatus)) => {
+            "this client has no revocation list of the server's CA: copy that cluster's newest client-ca.crl beside \
+             the CA's file, or name it with the key `crl` (a command also takes --crl)"
+                .to_owned()
+        }
         Some(rustls::Error::AlertReceived(
             alert @ (Alert::BadCertificate
             | Alert::UnsupportedCertificate
@@ -335,6 +340,13 @@ mod tests {
             let endpoint = endpoint_of(parse_endpoint(given).expect("an endpoint"));
             assert_eq!(endpoint.uri().to_string(), dialled);
         }
+    }
+
+    #[test]
+    fn a_list_of_another_ca_is_not_blamed_on_the_server() {
+        let error = rustls::Error::from(rustls::CertificateError::UnknownRevocationStatus);
+        let why = not_accepted(&classify_tls_error(io::Error::other(error))).expect("not accepted");
+        assert!(why.contains("client-ca.crl"), "{why}");
     }
 
     #[test]
