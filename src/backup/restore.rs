@@ -16,6 +16,7 @@ use super::job::Job;
 use super::verify::Verified;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError, SavedState};
+use crate::node::start::abstention::beside;
 use crate::node::start::foreign_files::foreign_file;
 use crate::node::untyped::machine::DynMachine;
 use crate::state_machine::{ScratchDir, StateMachine};
@@ -189,14 +190,6 @@ fn is_mounted(path: &Path) -> bool {
 pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
     let path = path.to_owned();
     move |source| RestoreError::Io { path, source }
-}
-
-fn beside(path: &Path, what: &str) -> PathBuf {
-    // Without a trailing slash.
-    let mut name = path.components().as_path().as_os_str().to_owned();
-    name.push(".");
-    name.push(what);
-    name.into()
 }
 
 #[cfg(test)]

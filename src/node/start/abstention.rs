@@ -55,8 +55,17 @@ pub(super) fn reason(
 
 /// A restored log waits within the data directory if that is a link or a mount point, and otherwise beside it.
 fn waiting_restore(data_dir: &Path) -> Option<PathBuf> {
-    let places = [data_dir.join("restored"), data_dir.with_added_extension("restored")];
+    let places = [data_dir.join("restored"), beside(data_dir, "restored")];
     places.into_iter().find(|place| place.join(META_FILE).exists() && !has_run(place))
+}
+
+/// `path` with a further extension. Unlike [`Path::with_added_extension`], this also changes a path such as `.`.
+pub(crate) fn beside(path: &Path, extension: &str) -> PathBuf {
+    // Without a trailing slash.
+    let mut name = path.components().as_path().as_os_str().to_owned();
+    name.push(".");
+    name.push(extension);
+    name.into()
 }
 
 /// Whether a directory is that of a node, such as a rehearsal. A restore writes a snapshot, and no entry or vote.
@@ -171,5 +180,20 @@ mod tests {
             let beside = Cluster::single(other.path().join("data"), credentials());
             start(beside).await.expect("a directory that has run is no restore").shutdown().await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_data_directory_without_a_file_name_is_not_taken_for_its_own_restore() {
+        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("below")).expect("made");
+        // Like `.`, this has no file name, and it needs no change of the working directory that all tests share.
+        let cluster = Cluster::single(dir.path().join("below/.."), certs.credentials(1).expect("credentials"));
+
+        let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
+        let builder = RaftNode::builder(RaftConfig::default()).log(log);
+        let node = builder.start(RouterStateMachine::new(), cluster).await.expect("nothing waits");
+        node.wait_until_leading().await.expect("founded");
+        node.shutdown().await;
     }
 }
