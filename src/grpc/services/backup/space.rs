@@ -146,6 +146,7 @@ impl Disk {
             if others.len() > NAMED {
                 text += &format!(" and {} more", others.len() - NAMED);
             }
+            text += ". Delete those that you no longer need with `backup delete NAME`, or move them away";
         }
 
         full(text)
