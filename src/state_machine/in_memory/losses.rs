@@ -80,8 +80,7 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
 
     Err(io::Error::other(format!(
         "this program would ignore stored values ({}) and has other fields in their place, so it would apply another \
-         command: give a renamed field its stored name, with `#[serde(rename = \"...\")]`. Keep a removed one with \
-         its type and `#[serde(default, skip_serializing)]`",
+         command: give a renamed field its stored name, with `#[serde(rename = \"...\")]`",
         names(&lost)
     )))
 }

@@ -294,7 +294,7 @@ fn a_command_may_gain_a_field_beside_one_that_it_writes_and_never_reads() {
 }
 
 #[test]
-fn a_replay_names_the_cure_for_a_removed_field_beside_a_new_one() {
+fn a_replay_passes_an_obsolete_field_beside_a_new_one() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Job {
         #[serde(default, skip_serializing, rename = "comment")]
@@ -304,8 +304,5 @@ fn a_replay_names_the_cure_for_a_removed_field_beside_a_new_one() {
     }
 
     let stored = json!({"comment": "a"});
-    let bytes = to_bytes(&stored).expect("encoded");
-    let refused = replaying(|| InMemory::<Any<User>>::decode(&bytes).map(drop)).expect_err("refused");
-    assert!(refused.why.contains("skip_serializing"), "{refused}");
     assert_in_each_form!(lost_in_replay::<Job>(=> stored), "");
 }
