@@ -13,7 +13,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::data_files::{Obstacle, is_node_file, is_snapshot, names_in, obstacle};
-use super::restore::{RestoreError, io_error, is_link, restored_directory, restored_places};
+use super::restore::{RestoreError, io_error, is_link, restored_directory};
 use crate::node::recover::{RecoverError, aside, parent};
 use crate::node::start::abstention::has_run;
 use crate::node::start::founding::{CHECK_STORE, RECOVERED};
@@ -43,15 +43,7 @@ pub fn install_restored<S: StateMachine>(data_dir: &Path, machine: S) -> Result<
 /// [`install_restored`] before there is a state machine, whose store may lie in the directory. If the `owner` of the
 /// directory is known, a restore for any other node is left alone.
 pub(crate) fn replace_blank(data_dir: &Path, owner: Option<LogIdentity>) -> Result<bool, RestoreError> {
-    for restored in restored_places(data_dir) {
-        if replace_from(data_dir, restored, owner)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-fn replace_from(data_dir: &Path, restored: PathBuf, owner: Option<LogIdentity>) -> Result<bool, RestoreError> {
+    let restored = restored_directory(data_dir);
     let incomplete = aside(&restored);
     if !is_directory(&restored) && !is_directory(&incomplete) {
         return Ok(false);
@@ -70,9 +62,8 @@ fn replace_from(data_dir: &Path, restored: PathBuf, owner: Option<LogIdentity>) 
             return run(&removal_of(&restored), data_dir).map(|()| true);
         }
         // A member needs nothing from there, so only a restore that was surely meant for it is a reason not to start.
-        // Within a link or a plain directory, the operator may have had that name all along.
-        let is_meant = !is_link(data_dir) && restored == restored_directory(data_dir);
-        if is_meant && matches!(waiting_restore(&restored, owner), Ok(Some(_))) {
+        // Within a link, the operator may have had that name all along.
+        if !is_link(data_dir) && matches!(waiting_restore(&restored, owner), Ok(Some(_))) {
             return Err(RestoreError::NotBlank { restored, data_dir: data_dir.to_owned() });
         }
         return Ok(false);
@@ -272,7 +263,7 @@ impl Step {
         match self {
             Self::MakeDirectory(_) => DirBuilder::new().mode(0o700).create(path)?,
             Self::Create(_) => drop(File::create(path)?),
-            Self::Move(from, _) => fs::rename(from, path).map_err(with_cure).and_then(|()| sync_name(from))?,
+            Self::Move(from, _) => move_file(from, path).and_then(|()| sync_name(from))?,
             Self::Remove(_) if !path.try_exists()? => {}
             Self::Remove(_) => fs::remove_file(path)?,
             Self::RemoveDirectory(_) => fs::remove_dir(path)?,
@@ -281,16 +272,19 @@ impl Step {
     }
 }
 
-/// Not every restore has tried the rename: one of release 0.1.13 has not, nor has one that a program has placed itself.
-fn with_cure(error: io::Error) -> io::Error {
-    if error.kind() != io::ErrorKind::CrossesDevices {
-        return error;
+/// A directory with a project quota of its own looks like any other, but no file can be renamed into it.
+fn move_file(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        renamed => return renamed,
     }
-    let text = format!(
-        "{error}: the restored files cannot be renamed into this directory, as with a project quota; move their \
-         directory into it with `mv`, under the name `restored`, and start again"
-    );
-    io::Error::new(error.kind(), text)
+
+    let copy = to.with_added_extension("copy");
+    fs::copy(from, &copy)?;
+    File::open(&copy)?.sync_all()?;
+    fs::rename(&copy, to)?;
+    sync_name(to)?;
+    fs::remove_file(from)
 }
 
 fn sync_name(path: &Path) -> io::Result<()> {

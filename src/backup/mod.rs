@@ -41,10 +41,6 @@ pub(crate) use install::replace_blank;
 pub use job::{CancelOnDrop, Job};
 #[doc(hidden)]
 pub use listing::{Damaged, Listed, Listing};
-#[cfg(feature = "server")]
-pub(crate) use restore::restored_places;
-#[cfg(feature = "grpc")]
-pub(crate) use restore::staging_directory;
 pub use restore::{RestoreError, Waiting, restored_directory};
 #[cfg(feature = "server")]
 pub(crate) use store::newest_of;

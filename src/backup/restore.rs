@@ -15,7 +15,7 @@ use super::format::BackupInfo;
 use super::job::Job;
 use super::verify::Verified;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::recover::{NewCluster, RecoverError, SavedState, aside};
+use crate::node::recover::{NewCluster, RecoverError, SavedState};
 use crate::node::start::abstention::beside;
 use crate::node::start::foreign_files::foreign_file;
 use crate::node::untyped::machine::DynMachine;
@@ -147,42 +147,9 @@ impl BackupInfo {
 }
 
 /// The directory that a restore creates to replace the blank `data_dir`: beside it, or within it if it is a mount
-/// point or a symbolic link. A running node also restores within it if files cannot be renamed into it, as with a
-/// project quota.
+/// point or a symbolic link.
 pub fn restored_directory(data_dir: &Path) -> PathBuf {
-    if stays_in_place(data_dir) { within(data_dir) } else { beside(data_dir, "restored") }
-}
-
-fn within(data_dir: &Path) -> PathBuf {
-    data_dir.join("restored")
-}
-
-/// Every place at which a restore for `data_dir` may wait, the usual one first.
-pub(crate) fn restored_places(data_dir: &Path) -> Vec<PathBuf> {
-    let mut places = vec![restored_directory(data_dir), within(data_dir)];
-    places.dedup();
-    places
-}
-
-/// Where a running blank node restores: at [`restored_directory`], unless no file can be renamed from there into
-/// `data_dir`. A directory with a project quota or an encryption of its own looks like any other, so this tries it.
-#[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the service of backups asks for it"))]
-pub(crate) fn staging_directory(data_dir: &Path) -> PathBuf {
-    staging_by(data_dir, |from, to| fs::rename(from, to))
-}
-
-fn staging_by(data_dir: &Path, rename: fn(&Path, &Path) -> io::Result<()>) -> PathBuf {
-    let (usual, within) = (restored_directory(data_dir), within(data_dir));
-    // After a crash, the next start removes an empty directory under either of these names.
-    let (from, to) = (aside(&usual), aside(&within));
-    // The restore itself reports what is in its way.
-    if usual == within || usual.symlink_metadata().is_ok() || fs::create_dir(&from).is_err() {
-        return usual;
-    }
-
-    let renamed = rename(&from, &to);
-    let _ = fs::remove_dir(if renamed.is_ok() { to } else { from });
-    if renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices) { within } else { usual }
+    if stays_in_place(data_dir) { data_dir.join("restored") } else { beside(data_dir, "restored") }
 }
 
 /// Where to create the data directory `into`.
@@ -265,21 +232,5 @@ mod tests {
             assert!(matches!(new_directory(&link), Err(RestoreError::Found(RecoverError::Exists(_)))), "{name}");
             fs::remove_file(link.join(name)).expect("removed");
         }
-    }
-
-    #[test]
-    fn a_restore_is_staged_within_a_directory_only_if_no_rename_leads_into_it() {
-        let dir = tempfile::tempdir().expect("directory");
-        let data = dir.path().join("data");
-        fs::create_dir(&data).expect("made");
-        let with_quota = || staging_by(&data, |_, _| Err(rustix::io::Errno::XDEV.into()));
-
-        assert_eq!(staging_directory(&data), dir.path().join("data.restored"));
-        assert_eq!(with_quota(), data.join("restored"));
-        let entries = [dir.path(), data.as_path()].map(|dir| fs::read_dir(dir).expect("listed").count());
-        assert_eq!(entries, [1, 0], "the trial leaves nothing behind");
-
-        fs::create_dir(dir.path().join("data.restored")).expect("made");
-        assert_eq!(with_quota(), dir.path().join("data.restored"), "an earlier result is not passed over");
     }
 }

@@ -232,31 +232,16 @@ async fn a_member_and_a_running_node_keep_their_logs() {
 }
 
 #[tokio::test]
-async fn a_restore_within_a_plain_directory_replaces_only_a_blank_log() {
-    let place = Place::new(false);
-    let within = place.data.join("restored");
-    place.start(&place.data).await.shutdown().await;
-    let me = place.restore(&within);
-    assert!(place.install_restored().expect("taken up") && !within.exists());
-    assert_eq!(read_log(&place.data).expect("whole").incarnation, me.incarnation);
-
-    place.restore(&within);
-    assert_eq!(place.without_change(), Ok(false), "a member starts beside it");
-}
-
-#[tokio::test]
-async fn a_restore_whose_files_cannot_be_renamed_continues_once_it_is_moved_within() {
+async fn files_that_cannot_be_renamed_into_the_data_directory_are_copied() {
     let place = Place::new(false);
     place.start(&place.data).await.shutdown().await;
-    let me = place.restore(&place.restored);
+    // Another file system refuses the renames as a project quota does.
+    let elsewhere = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let restored = elsewhere.path().join("restored");
+    let me = place.restore(&restored);
 
-    // A project quota lets files leave the directory, but lets none in.
-    let steps = replacement(&place.data, &place.restored).expect("planned");
-    let refused = steps.iter().position(|step| matches!(step, Step::Move(_, to) if to.starts_with(&place.data)));
-    run(&steps[..refused.expect("a move")], &place.data).expect("done");
-    assert!(with_cure(rustix::io::Errno::XDEV.into()).to_string().contains("under the name `restored`"));
-
-    fs::rename(&place.restored, place.data.join("restored")).expect("moved");
-    assert!(place.install_restored().expect("taken up"));
+    run(&replacement(&place.data, &restored).expect("planned"), &place.data).expect("done");
+    assert!(!restored.exists());
     assert_eq!(read_log(&place.data).expect("whole").incarnation, me.incarnation);
+    place.start(&place.data).await.shutdown().await;
 }

@@ -11,7 +11,7 @@ use super::origins::{Origins, origin_of};
 use super::section::Section;
 use super::settings::{MISPLACED_SECRET, PREFIX, Settings, secret_key, unquoted};
 use super::{address, aliases, kubernetes};
-use crate::backup::restored_places;
+use crate::backup::restored_directory;
 use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
 use crate::text::read_text;
@@ -158,7 +158,8 @@ fn parse(
 /// Refuses a `DATA_DIR` that would start a node without its log. A cluster of one would begin again with no state.
 fn check_no_log_is_left(hidden: &Path, chosen: &Path) -> Result<(), Failure> {
     let has_log = |dir: &Path| {
-        dir.join(META_FILE).exists() || restored_places(dir).iter().any(|place| place.join(META_FILE).exists())
+        let places = [dir.to_owned(), restored_directory(dir)];
+        places.iter().any(|place| place.join(META_FILE).exists())
     };
     if !has_log(hidden) || has_log(chosen) {
         return Ok(());

@@ -7,7 +7,7 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::{Code, Status};
 
-use crate::backup::{BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, staging_directory};
+use crate::backup::{BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory};
 use crate::config::limits::MAX_COMMAND;
 use crate::core::Versions;
 use crate::node::apply::replica_state::ReplicaState;
@@ -133,7 +133,7 @@ impl Target {
             ));
         }
 
-        let into = staging_directory(&self.waiting.data_dir);
+        let into = restored_directory(&self.waiting.data_dir);
         let me = backup.found(state, &into, &self.cluster, job).map_err(|error| match job.go_on() {
             Ok(()) => founding_failure(&error),
             Err(_) => explain(&crate::backup::BackupError::Cancelled(id.clone())),
