@@ -85,6 +85,8 @@ struct Field {
     is_written: bool,
     /// `skip_serializing_if` has left it out.
     is_skipped: bool,
+    /// How often it was stored, less how often it was written or skipped. The items of a list share their fields.
+    unwritten: isize,
     /// The hashes of the names that it writes and that were not stored, and whether one of them has held `None`.
     added: BTreeSet<u64>,
     adds_none: bool,
@@ -130,6 +132,9 @@ impl StoredFields {
     #[inline]
     pub(super) fn enter(&mut self, name: &str, is_in_buffer: bool) {
         self.at = self.at.and_then(|parent| self.child(parent, name, is_in_buffer));
+        if let Some(at) = self.at {
+            self.fields[at].unwritten += 1;
+        }
     }
 
     fn child(&mut self, parent: usize, name: &str, is_in_buffer: bool) -> Position {
@@ -208,7 +213,7 @@ impl StoredFields {
 
         if counted == Counted::RenamedInCommand {
             // A field that keeps its name was not renamed. A command may write it and never read it, as a struct's tag.
-            lost.retain(|at, _| !self.fields[*at].is_written && !self.fields[*at].is_skipped);
+            lost.retain(|at, _| self.fields[*at].unwritten > 0);
         }
 
         // Each probe decodes the whole value, so a first round without any leaves only the losses that may count.
@@ -255,6 +260,7 @@ impl StoredFields {
                 Seen::Skipped(name) => {
                     if is_stored && let Some(&skipped) = self.fields[at].children.get(&name) {
                         self.fields[skipped].is_skipped = true;
+                        self.fields[skipped].unwritten -= 1;
                     }
                 }
             }
@@ -269,6 +275,7 @@ impl StoredFields {
         let stored = outer.children.get(&name).or_else(|| outer.children.get(&ANY_KEY).filter(|_| is_key));
         if let Some(&stored) = stored {
             self.fields[stored].is_written = true;
+            self.fields[stored].unwritten -= 1;
             return Writing::Stored(stored);
         }
 

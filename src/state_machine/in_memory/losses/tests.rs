@@ -306,3 +306,21 @@ fn a_replay_passes_an_obsolete_field_beside_a_new_one() {
     let stored = json!({"comment": "a"});
     assert_in_each_form!(lost_in_replay::<Job>(=> stored), "");
 }
+
+#[test]
+fn a_replay_stops_at_a_rename_in_one_variant_although_another_writes_the_name() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(tag = "op")]
+    enum Op {
+        Set {
+            value: u8,
+        },
+        Add {
+            #[serde(default)]
+            amount: u8,
+        },
+    }
+
+    let stored = json!([{"op": "Set", "value": 1}, {"op": "Add", "value": 5}]);
+    assert_eq!(lost_in_replay::<Vec<Op>>(&stored), "value");
+}
