@@ -146,6 +146,8 @@ impl UntypedPipeline {
             return self.propose(at, kind, payload, options, None, awaits_local_apply);
         }
 
+        // A loop whose commands are all refused at once must let its task see their outcomes.
+        tokio::task::coop::consume_budget().await;
         let len = payload.as_ref().map_or(0, Bytes::len);
         let needed = len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32;
         let permits = || Arc::clone(&self.node.context().forward_permits);

@@ -299,6 +299,19 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     assert_eq!(node.leave().await, Err(TransferError::TimedOut));
 }
 
+#[tokio::test]
+async fn a_loop_of_refused_commands_at_a_follower_lets_its_task_go_on() {
+    let node = undriven();
+    follow(&node, None);
+    let (pipeline, _outcomes) = node.pipeline();
+    let producer = async {
+        for _ in 0..1000 {
+            pipeline.submit_when_room(PipelineTicket::default(), &NOOP, for_a_minute(true)).await;
+        }
+    };
+    assert_eq!(at_once(pin!(producer)), None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_stop_ends_leadership_and_every_wait() {
     let node = undriven();
