@@ -20,7 +20,7 @@ pub(crate) struct Burst {
     tail: BytesMut,
     /// `None` if the peer takes no batches.
     batch: Option<ForwardBatch>,
-    /// Whether the peer takes a run of several commands as one request.
+    /// Whether a run of several commands is sent as one request. Short runs would compress worse than one batch of all.
     pub(crate) takes_runs: bool,
     compressor: Option<Compressor>,
 }
@@ -29,7 +29,7 @@ impl Burst {
     pub(crate) fn new(extensions: Extensions) -> Self {
         Self {
             batch: extensions.forward_batches.then(ForwardBatch::default),
-            takes_runs: extensions.forward_runs,
+            takes_runs: extensions.forward_runs && !extensions.lz4,
             compressor: extensions.lz4.then(Compressor::default),
             ..Self::default()
         }

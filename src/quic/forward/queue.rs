@@ -465,8 +465,9 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_answered_in_any_parts_and_goes_singly_to_an_earlier_release() {
-        for (extensions, frames) in [(Extensions::ALL, 1), (Extensions::default(), 5)] {
+    fn a_run_is_answered_in_any_parts_and_goes_singly_to_an_earlier_release_or_with_lz4() {
+        let plain = Extensions { lz4: false, ..Extensions::ALL };
+        for (extensions, frames) in [(plain, (1, 0)), (Extensions::ALL, (1, 1)), (Extensions::default(), (5, 0))] {
             let forwards = Forwards::default();
             let (told, answers) = channel();
             forwards.push([Forward {
@@ -476,7 +477,8 @@ mod tests {
                 ..Forward::query(Vec::new(), Duration::from_secs(60), drop)
             }]);
             let mut burst = Burst::new(extensions);
-            assert_eq!((lock(&forwards.state).take(&mut burst, Instant::now()), burst.frames), (5, frames));
+            assert_eq!(lock(&forwards.state).take(&mut burst, Instant::now()), 5);
+            assert_eq!((burst.frames, burst.batches), frames);
 
             let answer = |ids| forwards.answered([(ids, ForwardOutcome::Deadline)]);
             assert_eq!([answer(2..3), answer(2..3), answer(4..5), answer(0..1)], [Ok(()); 4]);

@@ -211,7 +211,7 @@ impl Links {
         let connection = self.connect(follower, to);
 
         let all = &mut self.forwarding;
-        let takes_runs = connection.is_none_or(|number| all.connections[&number].extensions.forward_runs);
+        let takes_runs = connection.is_none_or(|number| Burst::new(all.connections[&number].extensions).takes_runs);
         let forwards = if takes_runs { forwards } else { forwards.into_iter().flat_map(Forward::singles).collect() };
 
         let mut requests = Vec::new();
