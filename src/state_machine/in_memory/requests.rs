@@ -46,6 +46,7 @@ thread_local! {
 }
 
 /// Runs `decode`, which must not unwind. The first request that it reads is held to the `rules`.
+#[inline]
 pub(crate) fn with_rules<T>(rules: Rules, decode: impl FnOnce() -> T) -> T {
     RULES.set(Some(rules));
     let decoded = decode();

@@ -33,16 +33,7 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 
 struct Job {
     payload: Bytes,
-    count: usize,
-    /// One for each command.
-    verdicts: OnceLock<Vec<Verdict>>,
-}
-
-impl Job {
-    fn run(&self, machine: &MachineInfo, may_be_large: bool, kind: EntryKind) {
-        let payloads = run::items(&self.payload, self.count);
-        self.verdicts.get_or_init(|| payloads.map(|payload| check(machine, may_be_large, kind, payload)).collect());
-    }
+    verdict: OnceLock<Verdict>,
 }
 
 impl Decoder {
@@ -57,7 +48,7 @@ impl Decoder {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                job.run(machine, large, EntryKind::Command);
+                job.verdict.get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
                 inbox.request_turn();
             }
         })?;
@@ -77,7 +68,6 @@ pub(super) struct Decoding {
     /// A driver in virtual time has none, and decodes everything itself.
     decoder: Option<Decoder>,
     waiting: VecDeque<Waiting>,
-    count: usize,
     bytes: usize,
     /// Scratch buffer, reused to avoid an allocation for each proposal.
     verdicts: Vec<Verdict>,
@@ -85,11 +75,11 @@ pub(super) struct Decoding {
 
 impl Decoding {
     pub(super) fn new() -> Self {
-        Self { decoder: None, waiting: VecDeque::new(), count: 0, bytes: 0, verdicts: Vec::new() }
+        Self { decoder: None, waiting: VecDeque::new(), bytes: 0, verdicts: Vec::new() }
     }
 
     pub(super) fn held(&self) -> usize {
-        self.count + self.bytes
+        self.waiting.len() + self.bytes
     }
 
     /// Refuses the proposals whose deadline is not after `time`. Returns the next deadline.
@@ -100,7 +90,6 @@ impl Decoding {
                 next = next.min(waiting.proposal.deadline);
                 self.waiting.push_back(waiting);
             } else {
-                self.count -= waiting.job.count;
                 self.bytes -= waiting.job.payload.len();
                 waiting.proposal.answer(Err(error.clone()));
             }
@@ -109,8 +98,7 @@ impl Decoding {
     }
 
     fn pop_decoded(&mut self) -> Option<Waiting> {
-        let first = self.waiting.pop_front_if(|first| first.job.verdicts.get().is_some())?;
-        self.count -= first.job.count;
+        let first = self.waiting.pop_front_if(|first| first.job.verdict.get().is_some())?;
         self.bytes -= first.job.payload.len();
         Some(first)
     }
@@ -124,7 +112,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Takes the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
     pub(in crate::node::driver) fn decode_proposals(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
         while let Some(Waiting { proposal, from, job }) = self.proposals.decoding.pop_decoded() {
-            self.accept(proposal, from, job.verdicts.get().expect("it is decoded"));
+            self.accept(proposal, from, std::slice::from_ref(job.verdict.get().expect("it is decoded")));
         }
 
         let limit = self.log.max_entry_bytes();
@@ -162,7 +150,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             if !verdicts.is_empty() {
                 self.accept(proposal.split_to(verdicts.len()), from, &verdicts);
             }
-            self.decode_later(now, proposal, from);
+            // One by one, so that each goes on as soon as it is decoded.
+            proposal.singles().for_each(|single| self.decode_later(now, single, from));
         }
 
         verdicts.clear();
@@ -175,24 +164,23 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             || (payload.len() <= SMALL && self.context.clock.now() <= now.mono + EARLY)
     }
 
-    /// Lets a proposal wait for the decoder, or for those before it.
+    /// Lets a proposal of one entry wait for the decoder, or for those before it.
     fn decode_later(&mut self, now: Now, proposal: PendingProposal, from: Option<ReplicaId>) {
-        let count = proposal.count;
         let len = proposal.payload.len();
-        let is_quick = count == 1 && self.decodes_here(now, proposal.kind, &proposal.payload);
+        let is_quick = self.decodes_here(now, proposal.kind, &proposal.payload);
         let decoding = &mut self.proposals.decoding;
         let budgets = &self.context.options.budgets;
-        let is_over = decoding.count + count > budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
+        let is_over = decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
         if is_over && !decoding.waiting.is_empty() {
             return proposal.answer(Err(Limit::Queue.reached()));
         }
 
-        let job = Arc::new(Job { payload: proposal.payload.clone(), count, verdicts: OnceLock::new() });
+        let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
         if is_quick || decoding.decoder.as_ref().is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
-            job.run(self.context.machine, self.context.options.large_commands, proposal.kind);
+            let NodeContext { machine, options, .. } = &*self.context;
+            job.verdict.get_or_init(|| check(machine, options.large_commands, proposal.kind, &job.payload));
         }
         self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
-        decoding.count += count;
         decoding.bytes += len;
         decoding.waiting.push_back(Waiting { proposal, from, job });
     }
