@@ -61,7 +61,7 @@ pub(crate) struct Rates {
     pub(crate) slow_leader: u64,
     /// Proposals in a thousand that go to any node, which forwards them unless it leads.
     pub(crate) forward: u64,
-    /// Turns of clients in a thousand that submit a run. With any, a client with a session sends batches.
+    /// Turns of clients in a thousand that submit a run. With any, clients with sessions send batches too.
     pub(crate) runs: u64,
 }
 

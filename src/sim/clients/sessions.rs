@@ -1,5 +1,5 @@
 //! Clients that send commands in sessions and repeat them, before and after an answer, at the same node
-//! and at others. Each command must be applied at most once, and all answers to it must be equal. One of them may send
+//! and at others. Each command must be applied at most once, and all answers to it must be equal. Half of them may send
 //! the rounds of batches.
 
 use std::sync::Arc;
@@ -82,7 +82,7 @@ pub(crate) struct SessionClients<W: Workload> {
     next_id: u64,
     /// Commands that were answered.
     pub(crate) acked: u64,
-    /// Whether the first client sends batches.
+    /// Whether half of the clients send batches.
     sends_batches: bool,
     /// The rounds of batches that were applied whole.
     pub(crate) rounds: u64,
@@ -199,8 +199,8 @@ impl<W: Workload> Clients<W> {
             return Ok(());
         }
 
-        if nth == 0 && sessions.sends_batches {
-            return self.send_round(workload, invariants, context, (life, deadline), route);
+        if nth < CLIENTS / 2 && sessions.sends_batches {
+            return self.send_round(nth, workload, invariants, context, (life, deadline), route);
         }
 
         let newest = sessions.next_id;
@@ -220,25 +220,26 @@ impl<W: Workload> Clients<W> {
     /// Attempts a round as `propose_batch` does: from its first open command on, in a new pipeline.
     fn send_round(
         &mut self,
+        nth: usize,
         workload: &W,
         invariants: &mut Invariants,
         context: &Arc<NodeContext>,
         (life, deadline): (u64, Micros),
         route: Route,
     ) -> Result<(), String> {
-        let sent = &mut self.sessions.clients[0].sent;
+        let sent = &mut self.sessions.clients[nth].sent;
         if sent.iter().all(|sent| sent.answered.is_some()) {
             self.sessions.rounds += u64::from(!sent.is_empty());
             sent.clear();
             let first = self.sessions.next_id + 1;
             for _ in 0..=self.runs.below(SESSION_LIMITS.window) {
-                self.add_command(0, workload, invariants)?;
+                self.add_command(nth, workload, invariants)?;
             }
             self.order.note_round(first..=self.sessions.next_id);
         }
 
         let pipeline = self.pipelines.open();
-        let client = &self.sessions.clients[0];
+        let client = &self.sessions.clients[nth];
         for sent in client.sent.iter().skip_while(|sent| sent.answered.is_some()) {
             let Some(Encoded { id, at, payload }) = client.payload(workload, sent, client.sent[0].seq)? else { break };
             invariants.attempt(id);
