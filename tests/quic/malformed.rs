@@ -114,8 +114,8 @@ const KINDS: &[Kind] = &[
     kind(0x39, 0, true, YES_OR_NO),
     kind(0x3a, 0, false, &[(16, Free)]),
     kind(0x3b, 0, true, YES_OR_NO),
-    kind(0x3c, 3, false, &[(8, Free), (8, Free), (8, Only0), (4, Free), (1, Proposed), (3, Zero)]),
-    kind(0x3d, 3, true, &[(8, Asked), (8, Only0), (1, UpTo(12)), (1, Only0), (6, Zero)]),
+    kind(0x3c, 3, false, &[(8, Free), (8, Free), (8, Only0), (4, Free), (1, Proposed), (1, Only0), (2, Zero)]),
+    kind(0x3d, 3, true, &[(8, Asked), (8, Only0), (1, UpTo(12)), (1, Only0), (1, Free), (5, Zero)]),
     kind(
         0x40,
         2,

@@ -32,8 +32,8 @@ use traces::Traces;
 pub(super) struct Proposals {
     /// Proposals that were decoded in this turn. They come before this node's new ones.
     decoded: Vec<PendingProposal>,
-    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer. Each has
-    /// one entry, since the rules of overload decide command by command.
+    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer. Each
+    /// has one entry, since the rules of overload decide command by command.
     pub(super) queued: VecDeque<PendingProposal>,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,

@@ -43,8 +43,8 @@ impl std::fmt::Debug for OutcomeReceiver {
 }
 
 impl OutcomeReceiver {
-    /// Waits for outcomes, and passes up to `limit` of them to `take`. Returns their number; 0 once the sink is gone and
-    /// all are taken. It is cancel safe.
+    /// Waits for outcomes, and passes up to `limit` of them to `take`. Returns their number; 0 once the sink is gone
+    /// and all are taken. It is cancel safe.
     pub(crate) async fn receive(&mut self, limit: usize, take: impl FnMut(u64, IndexedOutcome)) -> usize {
         let rest = self.rest.get_mut().unwrap_or_else(PoisonError::into_inner);
         if limit > 0 && rest.as_slice().is_empty() {
