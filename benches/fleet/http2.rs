@@ -265,7 +265,7 @@ impl<T> Connection<T> {
             }
             (SETTINGS, _) if flags & ACK == 0 => {
                 self.max_streams.get_or_insert(usize::MAX);
-                body.chunks_exact(6).for_each(|setting| self.set(setting));
+                body.as_chunks().0.iter().for_each(|setting| self.set(setting));
                 frame(&mut self.output, SETTINGS, ACK, 0, |_| {});
             }
             (PING, _) if flags & ACK == 0 => {
@@ -283,7 +283,7 @@ impl<T> Connection<T> {
         }
     }
 
-    fn set(&mut self, setting: &[u8]) {
+    fn set(&mut self, setting: &[u8; 6]) {
         let value = word(&setting[2..]);
         match u16::from_be_bytes([setting[0], setting[1]]) {
             HEADER_TABLE_SIZE => assert!(value as usize >= hpack::TABLE_BYTES, "a small table"),

@@ -8,7 +8,7 @@
 # With `--build-context build=DIR`, the image takes the program DIR/conveyor-raft, and nothing is compiled.
 ARG BASE=debian:bookworm-slim
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \

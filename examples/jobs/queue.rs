@@ -1,6 +1,5 @@
 //! The state machine of the job queue, and its handlers.
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use conveyor_raft::grpc::Caller;
@@ -52,7 +51,7 @@ pub(crate) fn authorize(_: &Caller, command: &Command) -> Result<(), String> {
 }
 
 /// `POST /jobs/NAME` adds a job and returns its number. `GET /jobs` counts the jobs.
-pub(crate) async fn answer(node: Node, request: Request<Incoming>) -> Result<Response<String>, Infallible> {
+pub(crate) async fn answer(node: Node, request: Request<Incoming>) -> Result<Response<String>, !> {
     let path = request.uri().path();
     let result = match (request.method(), path.strip_prefix("/jobs/")) {
         (&Method::POST, Some(name)) => add(&node, name).await,
@@ -81,7 +80,7 @@ fn unavailable(error: impl ToString) -> (StatusCode, String) {
 }
 
 /// Does the jobs in order, until it is cancelled. A job that is not finished by then is done again by the next leader.
-pub(crate) async fn work(node: &Node) -> Infallible {
+pub(crate) async fn work(node: &Node) -> ! {
     loop {
         let next = node.state().await.waiting.first_key_value().map(|(n, job)| (*n, job.clone()));
         if let Some((number, name)) = next {

@@ -1,5 +1,4 @@
 //! A consumer of the outbox, which may be killed at any moment.
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
@@ -14,7 +13,7 @@ use super::state::{Action, Event, LedgerClient, OUTBOX};
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Appends each event to a file, exactly once. A line begins with the event's key, so the two are stored together.
-pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<Infallible, Failure> {
+pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<!, Failure> {
     let mut file = File::options().create(true).read(true).append(true).open(path)?;
     // A power cut must not take the name of a new file.
     File::open(path.canonicalize()?.with_file_name("."))?.sync_all()?;

@@ -1,7 +1,6 @@
 //! `top`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
@@ -98,13 +97,13 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
 }
 
 #[cfg(not(feature = "cli"))]
-async fn count_pipelines(_: &Client, _: Duration, _: watch::Sender<String>) -> Infallible {
+async fn count_pipelines(_: &Client, _: Duration, _: watch::Sender<String>) -> ! {
     std::future::pending().await
 }
 
 /// Keeps the line about pipelines current. The read needs a leader, so the table of nodes does not wait for it.
 #[cfg(feature = "cli")]
-async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<String>) -> Infallible {
+async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<String>) -> ! {
     loop {
         let began = Instant::now();
         let (text, pause) = match pipelines::summary(client).await {

@@ -1,7 +1,6 @@
 //! The server of the client edge.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -403,7 +402,7 @@ impl EdgeBuilder {
     /// The edge does not start if the name is malformed, is added twice, or belongs to one of its own services.
     pub fn add_service<S, B>(mut self, name: &str, role: Role, service: S) -> Self
     where
-        S: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
+        S: Service<http::Request<Body>, Response = http::Response<B>, Error = !>,
         S: Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
         B: http_body::Body<Data = Bytes> + Send + 'static,

@@ -55,8 +55,7 @@ impl RaftTransportService {
             let full = pending >= MAX_HANDSHAKES || self.endpoint.open_connections() >= 2 * limit;
 
             // The address is validated below, so a spoofed one does not get further.
-            let room =
-                if full { Some(for_members).filter(|_| self.shared.is_members_address(remote)) } else { Some(for_all) };
+            let room = if full { self.shared.is_members_address(remote).then_some(for_members) } else { Some(for_all) };
             let room = room.and_then(|room| Arc::clone(room).try_acquire_owned().ok());
             let Some(room) = room else {
                 let why = format!("{pending} handshakes are pending");

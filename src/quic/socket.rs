@@ -134,7 +134,7 @@ impl AsyncUdpSocket for BatchSocket {
         let send = |contents: &[u8]| {
             self.inner.try_send(&Transmit {
                 contents,
-                segment_size: Some(segment).filter(|_| contents.len() > segment),
+                segment_size: (contents.len() > segment).then_some(segment),
                 ..transmit.clone()
             })
         };

@@ -1,6 +1,5 @@
 //! The HTTP listener for Prometheus and probes: `/metrics`, `/live`, `/ready`.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -89,7 +88,7 @@ impl Health {
 }
 
 /// Serves until the future is dropped. That also closes its connections, which would go on reporting a closed node.
-pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node: AnyNode, probe: Probe) -> Infallible {
+pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node: AnyNode, probe: Probe) -> ! {
     // A host that exports the metrics itself does not tell when it is scraped.
     let updating = async {
         loop {
@@ -99,9 +98,7 @@ pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node:
     };
 
     describe_state_metrics();
-    let Some(listener) = listener else {
-        return updating.await;
-    };
+    let Some(listener) = listener else { updating.await };
 
     let health = Arc::<Mutex<Health>>::default();
     let scraped = (Arc::clone(&host), node.clone());
@@ -117,7 +114,7 @@ pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node:
     }
 }
 
-async fn check_health(node: &AnyNode, mut probe: Probe, health: &Mutex<Health>) -> Infallible {
+async fn check_health(node: &AnyNode, mut probe: Probe, health: &Mutex<Health>) -> ! {
     loop {
         let (live, ready) = probe.look(node, Instant::now());
         let why_not = probe.why_not();
@@ -134,15 +131,11 @@ async fn upkeep(recorder: PrometheusHandle) {
 }
 
 /// Boxes the HTTP server, so that it is compiled once and not for each state machine.
-fn answer_requests<'a>(
-    listener: &'a TcpListener,
-    render: Render,
-    health: &'a Arc<Mutex<Health>>,
-) -> BoxFuture<'a, Infallible> {
+fn answer_requests<'a>(listener: &'a TcpListener, render: Render, health: &'a Arc<Mutex<Health>>) -> BoxFuture<'a, !> {
     Box::pin(accept(listener, render, health))
 }
 
-async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Health>>) -> Infallible {
+async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Health>>) -> ! {
     let mut connections = JoinSet::new();
     let mut failing = false;
     loop {
@@ -173,7 +166,7 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
                 let render = render();
                 async move {
                     let path = request.uri().path();
-                    Ok::<_, Infallible>(answer(request.method(), path, render, health).await)
+                    Ok::<_, !>(answer(request.method(), path, render, health).await)
                 }
             });
             let connection = hyper::server::conn::http1::Builder::new()

@@ -1,6 +1,5 @@
 //! Reloads secrets, certificates, keys, CA bundles and revocation lists of a running node.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -60,7 +59,7 @@ pub(super) async fn run(
     requests: &mut mpsc::Receiver<Request>,
     node: &AnyNode,
     edge: &Edge,
-) -> Infallible {
+) -> ! {
     let mut before = started_with.clone();
     let mut installed = started_with.clone();
     let mut peers = Watched::new("peers", started_with.peers);

@@ -308,7 +308,7 @@ impl Mapping {
             return if os::is_fatal(&error) { Err(error) } else { Ok(()) };
         }
         let extend = |touched| (range.start <= touched).then_some(range.end.max(touched));
-        let _ = self.touched.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
+        let _ = self.touched.try_update(Ordering::Relaxed, Ordering::Relaxed, extend);
         Ok(())
     }
 

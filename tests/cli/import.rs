@@ -1,7 +1,6 @@
 //! `conveyor-raft import`, from a stand-in for Conveyor's router with the habits of its releases.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::sync::{Arc, Mutex};
 
@@ -112,7 +111,7 @@ impl Old {
             let mut old = shared.lock().expect("no panic");
             (old.calls, old.offset) = (old.calls + 1, old.offset + old.rising);
             let answer = old.clone().answer(call);
-            async { Ok::<_, Infallible>(answer.await) }
+            async { Ok::<_, !>(answer.await) }
         });
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let at = incoming.local_addr().expect("bound");

@@ -1,6 +1,5 @@
 //! Refusals with a text that is too long for the headers that a client accepts.
 
-use std::convert::Infallible;
 use std::future::ready;
 
 use bytes::Bytes;
@@ -61,7 +60,7 @@ async fn commands_queries_and_streams_of_the_host_keep_the_reason_of_a_long_refu
         let added = Status::aborted(long_text()).add_header(&mut trailers);
         added.expect("valid");
         let body = Empty::<Bytes>::new().with_trailers(ready(Some(Ok(trailers))));
-        ready(Ok::<_, Infallible>(Response::new(body)))
+        ready(Ok::<_, !>(Response::new(body)))
     });
     let security = EdgeSecurity::PlainUnix { role: Role::Writer };
     let edge = EdgeBuilder::new(EdgeOptions::new(security))

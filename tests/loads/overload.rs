@@ -1,6 +1,5 @@
 //! What clients see of an edge that has more work than processor time.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -51,7 +50,7 @@ impl Slow {
                 if method == "Poll" {
                     std::future::pending::<()>().await;
                 }
-                Ok::<_, Infallible>(Status::ok("").into_http::<Body>())
+                Ok::<_, !>(Status::ok("").into_http::<Body>())
             }
         });
         let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });

@@ -1,7 +1,5 @@
 //! What the probes report of a node in which something hangs.
 
-use std::convert::Infallible;
-
 use conveyor_raft::RouterCommand;
 
 use crate::common;
@@ -27,7 +25,7 @@ impl Hanging {
     }
 
     /// Until it is ready; then commands come in all the time.
-    async fn load(&self) -> tokio::task::JoinHandle<Infallible> {
+    async fn load(&self) -> tokio::task::JoinHandle<!> {
         let mut caller = Caller::new(&self.site);
         caller.leader().await;
         until("ready", || (self.codes() == (200, 200)).then_some(()));

@@ -5,7 +5,6 @@ mod lock;
 mod nodes;
 mod report;
 
-use std::convert::Infallible;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -126,7 +125,7 @@ struct Trial<'a> {
 
 impl Trial<'_> {
     /// Returns only if the cluster cannot start.
-    async fn run(&mut self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<Infallible, Failure> {
+    async fn run(&mut self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<!, Failure> {
         let mut retries = 0..ports::RETRIES;
         let leader = loop {
             match self.start(nodes, filter).await {

@@ -8,7 +8,6 @@
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -179,14 +178,14 @@ impl<S: NamedService> NamedService for EncodeLongLists<S> {
 
 impl<S, Q> Service<Q> for EncodeLongLists<S>
 where
-    S: Service<Q, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<Q, Response = http::Response<Body>, Error = !>,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, !>> + Send>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.0.poll_ready(context)
     }
 

@@ -1,6 +1,5 @@
 //! Serves `Router`. `ProposeStream` and `Watch` have a codec of their own; the generated server can only use prost.
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,10 +44,10 @@ impl NamedService for RouterWithCodec {
 
 impl Service<http::Request<Body>> for RouterWithCodec {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, !>> + Send>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -1,7 +1,6 @@
 //! The table of open client connections, through which a reload or a shutdown closes them.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,7 +20,7 @@ pub(crate) struct Connections(Mutex<Table>);
 struct Table {
     next: u64,
     /// Dropping a sender ends its connection.
-    live: HashMap<u64, (Option<Client>, oneshot::Sender<Infallible>)>,
+    live: HashMap<u64, (Option<Client>, oneshot::Sender<!>)>,
     closed: bool,
 }
 
@@ -86,7 +85,7 @@ impl Connections {
 pub(super) struct Registration {
     number: u64,
     connections: Arc<Connections>,
-    pub(crate) end: oneshot::Receiver<Infallible>,
+    pub(crate) end: oneshot::Receiver<!>,
     /// When the connection has to end, since the Unix epoch.
     pub(super) expired: Option<Duration>,
 }

@@ -1,7 +1,6 @@
 //! The gRPC services that the program around a node adds to its client edge.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 
 use bytes::Bytes;
@@ -46,7 +45,7 @@ impl RequestKinds {
     }
 }
 
-type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Hosted {
@@ -57,7 +56,7 @@ pub(crate) struct Hosted {
 impl Hosted {
     pub(crate) fn add<S, B>(&mut self, name: &str, role: Role, service: S)
     where
-        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+        S: Service<Request<Body>, Response = Response<B>, Error = !>,
         S: Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,

@@ -1,6 +1,5 @@
 //! The service `MachineStreams`: many commands or queries of any state machine on one stream.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -104,10 +103,10 @@ impl NamedService for MachineStreams {
 /// The generated server would decode a whole message before it could check the number of its items.
 impl Service<http::Request<Body>> for MachineStreams {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

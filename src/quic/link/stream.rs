@@ -1,6 +1,5 @@
 //! Reads and writes the frames of a stream.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -115,9 +114,9 @@ impl<'a> Io<'a> {
 
     /// While the peer owes an answer, reports whether data still reaches it: on a slow link a frame may
     /// take longer than the core waits for an answer.
-    async fn tell_what_gets_through(&self) -> Infallible {
+    async fn tell_what_gets_through(&self) -> ! {
         if self.class != Class::Data || !self.link.dialled {
-            return pending().await;
+            pending::<!>().await;
         }
         let connection = &self.link.connection;
         let mut progress = Progress::of(connection);

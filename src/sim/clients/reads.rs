@@ -75,7 +75,7 @@ impl Readers {
         while let Some(read) = self.pending.get_mut(nth) {
             let answer = match read.index {
                 None => read.request.poll(node, local)?.map(Result::ok),
-                known => Some(known).filter(|_| read.request.node == node),
+                known => (read.request.node == node).then_some(known),
             };
             let Some(index) = answer else {
                 nth += 1;

@@ -176,7 +176,7 @@ fn a_log_that_is_not_opened_is_read_from_any_entry_on() {
         let mut indexes = Vec::new();
         let read = log.entries_after(after, |entry| {
             indexes.push(entry.id.index);
-            Ok::<_, std::convert::Infallible>(())
+            Ok::<_, !>(())
         });
         read.expect("readable");
         assert!(indexes.into_iter().eq(after + 1..=80), "after {after}");

@@ -1,7 +1,5 @@
 //! The edge's budget in bytes.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, certainty, connect, detail};
@@ -204,7 +202,7 @@ async fn the_requests_of_a_host_neither_count_nor_are_refused() {
     let service = tower::service_fn(move |request: Request<Body>| {
         let mut grpc = tonic::server::Grpc::new(ProstCodec::<(), ()>::default());
         let handler = handler.clone();
-        async move { Ok::<Response<Body>, Infallible>(grpc.unary(handler, request).await) }
+        async move { Ok::<Response<Body>, !>(grpc.unary(handler, request).await) }
     });
     let edge = edge(1).add_service("shop.Files", Role::Writer, service);
     let served = Served::with(node.clone(), edge).await;

@@ -3,7 +3,6 @@
 //! Tests run with `start_paused`: the clock then only moves while the test's thread has nothing to do, so timeouts
 //! and pauses are the same on a busy machine. Unix sockets deliver at once, which TCP need not.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -231,7 +230,7 @@ async fn serve(
     served.await.expect("it serves");
 }
 
-type Answer = tonic::codegen::BoxFuture<http::Response<Body>, Infallible>;
+type Answer = tonic::codegen::BoxFuture<http::Response<Body>, !>;
 
 /// Nothing of the client's budgets is in use.
 pub(crate) fn assert_idle(client: &Client) {

@@ -38,6 +38,7 @@ mod openraft_serve;
 mod openraft_store;
 mod openraft_synced;
 mod openraft_tcp;
+mod postcard_io;
 mod sides;
 mod tls;
 

@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
 use crate::openraft_store::Types;
+use crate::postcard_io;
 
 /// A value that is stored with its length.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,9 +27,9 @@ struct Stored<T>(T);
 
 impl<T: Serialize> Encode for Stored<T> {
     fn encode<W: io::Write>(&self, mut to: W) -> io::Result<usize> {
-        let length = postcard::experimental::serialized_size(&self.0).map_err(io::Error::other)?;
+        let length = postcard::serialized_size(&self.0).map_err(io::Error::other)?;
         let head = (length as u32).encode(&mut to)?;
-        postcard::to_io(&self.0, to).map_err(io::Error::other)?;
+        postcard_io::write(&self.0, to)?;
         Ok(head + length)
     }
 }

@@ -1,7 +1,6 @@
 //! A transport for openraft as deployments have it: tonic with TLS. Appends are a stream in both directions, as in
 //! openraft's own gRPC example.
 
-use std::convert::Infallible;
 use std::io;
 use std::marker::PhantomData;
 
@@ -22,6 +21,7 @@ use tower::service_fn;
 
 use crate::openraft_network::{Answer, Answers, Appended, Ask, Node, Route, Transport, answer, unreachable};
 use crate::openraft_store::Types;
+use crate::postcard_io;
 
 const ASK: &str = "/raft.Raft/Ask";
 const APPEND: &str = "/raft.Raft/Append";
@@ -60,7 +60,7 @@ impl<S: Serialize, R> Encoder for Postcard<S, R> {
     type Error = Status;
 
     fn encode(&mut self, item: S, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        postcard::to_io(&item, to.writer()).map(drop).map_err(failed)
+        postcard_io::write(&item, to.writer()).map_err(failed)
     }
 }
 
@@ -107,7 +107,7 @@ impl Transport for Client {
     }
 }
 
-async fn call(node: Node, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+async fn call(node: Node, request: http::Request<Body>) -> Result<http::Response<Body>, !> {
     if request.uri().path() == ASK {
         let ask = service_fn(|ask: Request<Ask>| {
             let answer = answer(&node, ask.into_inner());

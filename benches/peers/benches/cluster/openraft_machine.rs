@@ -26,9 +26,9 @@ pub(crate) type Snapshot = SnapshotOf<Types, Bytes>;
 /// The command that gives a key of the map a value.
 pub(crate) fn put(key: &str, value: &str) -> Command {
     let pair = (key, value);
-    let length = postcard::experimental::serialized_size(&pair).expect("two strings");
-    let bytes = postcard::to_extend(&pair, Vec::with_capacity(length));
-    Command(bytes.expect("two strings").into())
+    let mut bytes = Vec::with_capacity(postcard::serialized_size(&pair).expect("two strings"));
+    postcard::to_extend(&pair, &mut bytes).expect("two strings");
+    Command(bytes.into())
 }
 
 #[derive(Default)]
@@ -95,7 +95,7 @@ impl Machine {
 
     fn encode(&self) -> io::Result<Snapshot> {
         let state = self.0.state.blocking_lock();
-        let bytes = postcard::to_stdvec(&(state.commands, &state.map));
+        let bytes = postcard::to_vec(&(state.commands, &state.map));
         Ok(Snapshot {
             meta: SnapshotMetaOf::<Types> { last_log_id: state.applied, last_membership: state.membership.clone() },
             snapshot: bytes.map_err(io::Error::other)?.into(),
@@ -121,7 +121,7 @@ impl Machine {
 fn replace(path: &Path, snapshot: &Snapshot) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
-    file.write_all(&postcard::to_stdvec(&snapshot.meta).map_err(io::Error::other)?)?;
+    file.write_all(&postcard::to_vec(&snapshot.meta).map_err(io::Error::other)?)?;
     file.write_all(&snapshot.snapshot)?;
     file.sync_all()?;
     fs::rename(new, path)?;

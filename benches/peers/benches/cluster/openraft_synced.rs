@@ -97,7 +97,7 @@ fn record(bytes: Vec<u8>, value: &impl Serialize) -> io::Result<Vec<u8>> {
     let head = bytes.len();
     let mut bytes = bytes;
     bytes.extend_from_slice(&[0; 8]);
-    let mut bytes = postcard::to_extend(value, bytes).map_err(io::Error::other)?;
+    postcard::to_extend(value, &mut bytes).map_err(io::Error::other)?;
     let body = head + 8;
     let length = u32::try_from(bytes.len() - body).map_err(io::Error::other)?;
     let sum = crc32fast::hash(&bytes[body..]);

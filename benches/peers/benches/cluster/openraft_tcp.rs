@@ -18,7 +18,8 @@ pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 type Connection = (ReadHalf, WriteHalf);
 
 pub(super) async fn send<M: Serialize>(to: &mut WriteHalf, message: &M) -> io::Result<()> {
-    let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let mut frame = vec![0; 4];
+    postcard::to_extend(message, &mut frame).map_err(io::Error::other)?;
     let length = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
     frame[..4].copy_from_slice(&length.to_le_bytes());
     to.write_all(&frame).await?;

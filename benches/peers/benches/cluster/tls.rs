@@ -29,6 +29,7 @@ pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsCon
 
 /// For the bench's own transport, with the cipher that conveyor-raft uses.
 pub(crate) fn ends(made: &GeneratedCerts) -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
+    #[allow(deprecated, reason = "since rustls 0.23.48")]
     let provider = Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..ring::default_provider()

@@ -75,7 +75,7 @@ impl Meter {
         let now = (ended - self.created).as_nanos() as u64;
         let earliest = now.saturating_sub(LONGEST_POLL.as_nanos() as u64);
         let mut counted = 0;
-        let _ = self.used_until.fetch_update(Relaxed, Relaxed, |used| {
+        let _ = self.used_until.try_update(Relaxed, Relaxed, |used| {
             counted = work.min(now.saturating_sub(used));
             Some(used.max(earliest) + counted)
         });

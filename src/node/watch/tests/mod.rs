@@ -49,7 +49,7 @@ impl Alone {
         options.budgets.watch_behind_bytes = behind;
         let mut context = simulated_context(me, state, Default::default(), options, ContextParts::default());
         let behind = Arc::<AtomicU64>::default();
-        context.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
+        context.metrics.watches_behind = metrics::Counter::from_arc(behind.clone());
         let context = Arc::new(context);
         Self { applier: Applier::new(Arc::clone(&context)), context, last: 0, behind }
     }
