@@ -2,6 +2,7 @@
 
 mod common;
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -92,12 +93,12 @@ fn a_locked_or_foreign_directory_is_refused() {
     let dir = folder("/dev/shm");
     let node = open(dir.path());
     let second = try_open(dir.path(), IDENTITY, options()).err().expect("refused");
-    assert!(matches!(second, OpenError::Locked { .. }), "{second}");
+    assert_matches!(second, OpenError::Locked { .. });
     assert!(second.to_string().contains("in use by another process"));
     drop(node);
     for identity in [LogIdentity { node: 2, ..IDENTITY }, LogIdentity { cluster: ClusterId([2; 16]), ..IDENTITY }] {
         let foreign = try_open(dir.path(), identity, options()).err().expect("refused");
-        assert!(matches!(foreign, OpenError::WrongOwner { .. }), "{foreign}");
+        assert_matches!(foreign, OpenError::WrongOwner { .. });
     }
     open(dir.path());
 }

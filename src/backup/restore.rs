@@ -194,6 +194,8 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -229,7 +231,7 @@ mod tests {
         // A log that has lost a file may still hold the only copy of commands.
         for name in ["META", "seg-0000000000000001.wal", "snap-0000000000000002-000000000002", "store/ledger.db"] {
             fs::write(link.join(name), "data").expect("written");
-            assert!(matches!(new_directory(&link), Err(RestoreError::Found(RecoverError::Exists(_)))), "{name}");
+            assert_matches!(new_directory(&link), Err(RestoreError::Found(RecoverError::Exists(_))), "{name}");
             fs::remove_file(link.join(name)).expect("removed");
         }
     }

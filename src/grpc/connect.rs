@@ -328,6 +328,8 @@ fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -352,9 +354,9 @@ mod tests {
     #[test]
     fn endpoints_are_urls_with_a_port() {
         let scheme = |text: &str| parse_endpoint(text).map(|uri| uri.scheme_str() == Some("https"));
-        assert!(matches!(scheme("127.0.0.1:50051"), Ok(true)));
-        assert!(matches!(scheme("https://node-1:50051"), Ok(true)));
-        assert!(matches!(scheme("http://[::1]:50051/"), Ok(false)));
+        assert_matches!(scheme("127.0.0.1:50051"), Ok(true));
+        assert_matches!(scheme("https://node-1:50051"), Ok(true));
+        assert_matches!(scheme("http://[::1]:50051/"), Ok(false));
         for wrong in ["", "node-1", "ftp://a:1", "https://a:1/path", "https://a:1/?query", "https://:1", "a b:1"] {
             assert!(scheme(wrong).is_err(), "{wrong}");
         }

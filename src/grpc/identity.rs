@@ -132,6 +132,8 @@ pub(crate) fn check_company_roles(roles: &BTreeMap<StatedName, Role>, peers: Opt
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::quic::certs::generate;
     use rustls_pki_types::pem::PemObject;
@@ -163,7 +165,7 @@ mod tests {
             (&node.peer.cert, cluster),
             (&certs.ca.client_ca().cert, cluster),
         ] {
-            assert!(matches!(caller(pem, cluster), Authentication::Refused { .. }));
+            assert_matches!(caller(pem, cluster), Authentication::Refused { .. });
         }
     }
 }

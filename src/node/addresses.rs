@@ -197,7 +197,7 @@ mod tests {
         let members = Configuration { incoming: members.collect(), ..Configuration::default() };
         let advertised = cluster.advertise.as_deref().unwrap_or(WILDCARD);
         let addresses = Addresses::new(&cluster, me(), advertised);
-        let members = Some(&members).filter(|_| !stored.is_empty());
+        let members = (!stored.is_empty()).then_some(&members);
         addresses.mistakes(members).concat()
     }
 

@@ -546,6 +546,8 @@ fn random_epoch() -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::quic::certs::generate;
     use crate::types::Incarnation;
@@ -559,7 +561,7 @@ mod tests {
         let socket = |_: &Threads| Err(io::Error::other("no socket"));
         let sink: EventSink = Arc::new(|_| ());
         let started = RaftTransport::start(options, Default::default(), 3, sink, socket);
-        assert!(matches!(started, Err(TransportError::Setup(_))));
+        assert_matches!(started, Err(TransportError::Setup(_)));
     }
 
     #[test]

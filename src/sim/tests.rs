@@ -1,5 +1,6 @@
 //! A few seeds at every `cargo test`; thousands with the program `conveyor-sim`.
 
+use std::assert_matches;
 use std::cell::Cell;
 
 use tracing::level_filters::LevelFilter;
@@ -370,7 +371,7 @@ fn commands_pass_others_at_overloaded_leaders_and_keep_the_promised_orders() {
     assert_eq!(world.run(10_000_000, |_| false), Ok(false));
     assert!(world.report().elections > 1);
     let passed = world.clients.check_order(&world.invariants);
-    assert!(matches!(passed, Ok(5..)), "{passed:?}");
+    assert_matches!(passed, Ok(5..));
 }
 
 /// Each step of writing a snapshot takes two seconds.

@@ -253,6 +253,8 @@ impl<'a, F: Files> OfflineLog<'a, F> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// A child process may hold a copy of a closed log's lock for a moment.
@@ -263,7 +265,7 @@ mod tests {
         let files = DirReader::open(dir.path()).expect("opens");
         let _held = files.lock().expect("free");
         let begun = std::time::Instant::now();
-        assert!(matches!(files.lock(), Err(OpenError::Locked { .. })));
+        assert_matches!(files.lock(), Err(OpenError::Locked { .. }));
         assert!(begun.elapsed().as_millis() >= 100);
     }
 

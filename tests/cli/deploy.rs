@@ -1,5 +1,6 @@
 //! The files in `examples/deploy` fit the program: settings, manifests, image and alerts.
 
+use std::assert_matches;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
@@ -219,7 +220,7 @@ fn alerts_and_dashboard_are_complete() {
         let name = rule["alert"].as_str().expect("a name");
         assert!(rule["expr"].is_string(), "{name}");
         let severity = rule["labels"]["severity"].as_str();
-        assert!(matches!(severity, Some("page" | "warn")), "{name}: {severity:?}");
+        assert_matches!(severity, Some("page" | "warn"), "{name}: {severity:?}");
         assert!(rule["annotations"]["summary"].is_string(), "{name}");
         assert!(!names.contains(&name), "{name} twice");
         names.push(name);

@@ -1,5 +1,6 @@
 //! Sessions, long polls and watches whose cluster is replaced by another one at the same endpoint.
 
+use std::assert_matches;
 use std::net::UdpSocket;
 use std::path::Path;
 
@@ -185,10 +186,7 @@ async fn a_long_poll_outlasts_a_restart_but_not_a_new_cluster_without_its_index(
         // The second time stands for another caller of the same client, after the first has started again.
         for _ in 0..2 {
             let refused = poll(&client, service, seen + 1).await;
-            assert!(
-                matches!(&refused, Err(ClientError::Refused(status)) if status.code() == Code::OutOfRange),
-                "{service:?}: {refused:?}"
-            );
+            assert_matches!(&refused, Err(ClientError::Refused(status)) if status.code() == Code::OutOfRange, "{service:?}: {refused:?}");
             assert!(poll(&client, service, 1).await.expect("read") < seen);
             hears_news(&client, &second).await;
         }

@@ -1,5 +1,6 @@
 //! What a client sees of the edge below gRPC: its listen queue, HTTP statuses and GOAWAY.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -80,7 +81,7 @@ async fn a_call_in_progress_outlasts_the_maximum_age_of_its_connection() {
     until_sent_away(&client).await;
     body.send_data(vec![0; 5].into(), true).expect("sent");
     let message = answer.await.expect("an answer").into_body().data().await;
-    assert!(matches!(message, Some(Ok(_))), "{message:?}");
+    assert_matches!(message, Some(Ok(_)));
 }
 
 #[tokio::test]

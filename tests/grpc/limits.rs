@@ -1,5 +1,6 @@
 //! Limits on connections, streams and headers: excess is refused without harm to other callers.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
@@ -49,7 +50,7 @@ async fn connections_over_the_limit_are_refused_until_one_ends() {
         // Connections are refused before the handshake.
         for _ in 0..3 {
             let refused = connect(&one.endpoint(), Some(&caller)).await;
-            assert!(matches!(refused, Err(ConnectError::Unreachable { .. })), "{refused:?}");
+            assert_matches!(refused, Err(ConnectError::Unreachable { .. }));
         }
         for channel in &both {
             summary(channel).await.expect("it goes on");
@@ -580,7 +581,7 @@ async fn connecting_to_a_silent_server_fails_after_5_s() {
     let caller = identity(&certs, &certs.operator);
     let begun = tokio::time::Instant::now();
     let failed = tokio::time::timeout(TIMEOUT, connect(&endpoint, Some(&caller))).await;
-    assert!(matches!(failed, Ok(Err(ConnectError::Unreachable { .. }))), "{failed:?}");
+    assert_matches!(failed, Ok(Err(ConnectError::Unreachable { .. })));
     assert_eq!(begun.elapsed().as_secs(), 5);
 }
 

@@ -1,5 +1,7 @@
 //! What the edge does for Conveyor's pods: probes, ordinals, and operators without TLS.
 
+use std::assert_matches;
+
 use conveyor_raft::grpc::{
     BackupOptions, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, HEALTH_REASON, Role, UnixSocket, connect,
 };
@@ -63,8 +65,8 @@ async fn without_tls_operators_have_local_listeners_of_their_own() {
     };
     let backups = || Some(BackupOptions::new(dir.path().join("backups")));
     let everywhere = TcpListener::bind("0.0.0.0:0").await.expect("listener");
-    assert!(matches!(start(backups(), everywhere).await, Err(EdgeError::PlainElsewhere(_))));
-    assert!(matches!(start(None, loopback().await).await, Err(EdgeError::Listener(_))));
+    assert_matches!(start(backups(), everywhere).await, Err(EdgeError::PlainElsewhere(_)));
+    assert_matches!(start(None, loopback().await).await, Err(EdgeError::Listener(_)));
 
     let listener = loopback().await;
     let for_backups = listener.local_addr().expect("bound");

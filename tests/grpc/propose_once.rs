@@ -1,5 +1,6 @@
 //! `propose_once` on a node and in the Rust client, and typed queries.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -311,7 +312,7 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
             nodes.call("OpenSession").await.fail(full());
         }
     });
-    assert!(matches!(&refused, Err(ClientError::Deadline { why }) if why == "Overloaded"), "{refused:?}");
+    assert_matches!(&refused, Err(ClientError::Deadline { why }) if why == "Overloaded");
 }
 
 #[tokio::test]
@@ -394,6 +395,6 @@ async fn typed_queries_need_no_codec_and_a_wrong_type_is_named() {
     assert_eq!(code(client.typed_query(&absent, Linearizable).await), Code::NotFound);
     assert_eq!(code(client.typed_query("7", Linearizable).await), Code::InvalidArgument);
     let misread = client.typed_query::<String>(&query, Linearizable).await;
-    assert!(matches!(&misread, Err(ClientError::Invalid { field, .. }) if field == "answer"), "{misread:?}");
+    assert_matches!(&misread, Err(ClientError::Invalid { field, .. }) if field == "answer");
     edge.shutdown().await;
 }

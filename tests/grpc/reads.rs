@@ -1,5 +1,6 @@
 //! Reads of single records and of lists in pages, through the Rust client and the generated one.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
@@ -277,7 +278,7 @@ async fn an_expired_page_token_is_refused_and_the_client_lists_again() {
     }
     let now = one.node.propose(RouterCommand::Noop).await.expect("applied").index;
     let gone = first.next().await.expect_err("gone");
-    assert!(matches!(gone, ClientError::PagesGone { .. }), "{gone}");
+    assert_matches!(gone, ClientError::PagesGone { .. });
     let status = router.list_sidecars(request(&page.next_page_token)).await.expect_err("gone");
     assert_eq!(status.code(), Code::OutOfRange);
     let detail: Compacted = detail(&status).expect("detail");
@@ -331,7 +332,7 @@ async fn invalid_reads_are_refused_with_the_reason() {
     // An index that never comes.
     let never = ReadOptions { at_least_index: u64::MAX, consistency: 0 };
     let late = groups(&mut router, never, "").await.expect_err("late");
-    assert!(matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled), "{late:?}");
+    assert_matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled, "{late:?}");
     // A node that is closed.
     one.node.shutdown().await;
     let closed = groups(&mut router, latest, "").await.expect_err("closed");

@@ -1,5 +1,6 @@
 //! Reloading the certificates of the client edge.
 
+use std::assert_matches;
 use std::fs;
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
@@ -127,7 +128,7 @@ async fn refused_for_its_certificate(one: &One, identity: EdgeIdentity) {
     };
     for refused in [read, proposed, Err(watched)] {
         let error = refused.expect_err("revoked");
-        assert!(matches!(error, ClientError::Certificate { .. }), "{error:?}");
+        assert_matches!(error, ClientError::Certificate { .. });
         assert_eq!(error.certainty(), Certainty::NotApplied);
     }
     assert!(begun.elapsed() < Duration::from_secs(20), "at once");
@@ -395,7 +396,7 @@ fn a_key_file_that_others_can_read_is_refused() {
         fs::set_permissions(&files.key, fs::Permissions::from_mode(mode)).expect("set");
         EdgeIdentity::load(&files)
     };
-    assert!(matches!(load(0o644), Err(EdgeTlsError::KeyMode { mode: 0o644, .. })));
+    assert_matches!(load(0o644), Err(EdgeTlsError::KeyMode { mode: 0o644, .. }));
     load(0o600).expect("only its owner reads it");
 }
 

@@ -1,5 +1,6 @@
 //! Authentication and roles at the client edge.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
@@ -136,7 +137,7 @@ async fn certificates_of_nodes_and_foreign_cas_are_refused() {
     // Another cluster's operator: neither trusts the other's CA.
     let stranger = identity(&other, &other.operator);
     let refused = connect(&endpoint, Some(&stranger)).await;
-    assert!(matches!(refused, Err(ConnectError::Certificate { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ConnectError::Certificate { .. }));
 
     // A node's certificates are no client's.
     for pair in [&one.certs.nodes[0].edge, &one.certs.nodes[0].peer] {
@@ -144,7 +145,7 @@ async fn certificates_of_nodes_and_foreign_cas_are_refused() {
         assert!(connect(&endpoint, Some(&node)).await.is_err());
     }
     // No certificate at all, and none asked for.
-    assert!(matches!(connect(&endpoint, None).await, Err(ConnectError::NoIdentity { .. })));
+    assert_matches!(connect(&endpoint, None).await, Err(ConnectError::NoIdentity { .. }));
     let plain = connect(&endpoint.replace("https", "http"), None).await;
     if let Ok(channel) = plain {
         let all = calls(&channel).await;
@@ -200,12 +201,12 @@ async fn plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
     let everywhere = TcpListener::bind("0.0.0.0:0").await.expect("listener");
     let plain = |role| EdgeOptions::new(EdgeSecurity::PlainLoopback { role });
     let refused = EdgeBuilder::new(plain(Role::Reader)).serve(one.node.clone(), everywhere);
-    assert!(matches!(refused, Err(EdgeError::PlainElsewhere(_))));
+    assert_matches!(refused, Err(EdgeError::PlainElsewhere(_)));
 
     let loopback = || TcpListener::bind("127.0.0.1:0");
     let listener = loopback().await.expect("listener");
     let refused = EdgeBuilder::new(plain(Role::Operator)).serve(one.node.clone(), listener);
-    assert!(matches!(refused, Err(EdgeError::PlainRole(_))));
+    assert_matches!(refused, Err(EdgeError::PlainRole(_)));
 
     let listener = loopback().await.expect("listener");
     let edge = EdgeBuilder::new(plain(Role::Writer)).serve(one.node.clone(), listener).expect("edge");
@@ -224,12 +225,12 @@ async fn a_unix_socket_grants_its_user_the_configured_role() {
     let socket = || UnixSocket::bind(&path).expect("bound");
     let loopback = EdgeSecurity::PlainLoopback { role: Role::Writer };
     let refused = EdgeBuilder::new(EdgeOptions::new(loopback)).serve(one.node.clone(), socket());
-    assert!(matches!(refused, Err(EdgeError::UnixElsewhere(_))));
+    assert_matches!(refused, Err(EdgeError::UnixElsewhere(_)));
 
     let unix = |role| EdgeOptions::new(EdgeSecurity::PlainUnix { role });
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let refused = EdgeBuilder::new(unix(Role::Reader)).serve(one.node.clone(), listener);
-    assert!(matches!(refused, Err(EdgeError::NoUnix(_))));
+    assert_matches!(refused, Err(EdgeError::NoUnix(_)));
 
     for (role, noop) in [(Role::Reader, Code::PermissionDenied), (Role::Operator, Code::Ok)] {
         let edge = EdgeBuilder::new(unix(role)).serve(one.node.clone(), socket()).expect("edge");
@@ -244,7 +245,7 @@ async fn a_unix_socket_grants_its_user_the_configured_role() {
         assert!(!path.exists());
     }
     let gone = connect(&format!("unix:{}", path.display()), None).await;
-    assert!(matches!(gone, Err(ConnectError::Unreachable { .. })));
+    assert_matches!(gone, Err(ConnectError::Unreachable { .. }));
     one.stop().await;
 }
 
@@ -279,7 +280,7 @@ async fn plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
             .plaintext_anywhere(true)
             .serve(one.node.clone(), listener)
     };
-    assert!(matches!(anywhere(Role::Operator).await, Err(EdgeError::PlainRole(_))));
+    assert_matches!(anywhere(Role::Operator).await, Err(EdgeError::PlainRole(_)));
     for earlier in 0..2 {
         assert_eq!(warned(), earlier);
         anywhere(Role::Writer).await.expect("edge").shutdown().await;

@@ -1,5 +1,6 @@
 //! Commands and reads through gRPC.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
@@ -128,7 +129,7 @@ async fn state_and_summary_each_reflect_one_index() {
     let mut request = Request::new(SummaryRequest { at_least_index: last + 1000, ..SummaryRequest::default() });
     request.set_timeout(Duration::from_millis(300));
     let late = router.summary(request).await.expect_err("late");
-    assert!(matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled), "{late:?}");
+    assert_matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled, "{late:?}");
     one.stop().await;
 }
 

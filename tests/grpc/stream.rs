@@ -1,5 +1,6 @@
 //! Streams of proposals, sessions and reads with a consistency, through gRPC.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
@@ -83,10 +84,10 @@ async fn after_a_command_that_was_not_appended_only_unordered_ones_are() {
     let (outcomes, end) = caller.finish().await;
     end.expect("it ends well");
     for id in [1, 3, 4, 7] {
-        assert!(matches!(outcomes[&id], Outcome::Response(_)), "{outcomes:?}");
+        assert_matches!(outcomes[&id], Outcome::Response(_), "{outcomes:?}");
     }
     for id in [2, 5] {
-        assert!(matches!(outcomes[&id], Outcome::Invalid(_)), "{outcomes:?}");
+        assert_matches!(outcomes[&id], Outcome::Invalid(_), "{outcomes:?}");
     }
     let Outcome::NotAppended(overtaking) = &outcomes[&6] else {
         panic!("{outcomes:?}");
@@ -131,7 +132,7 @@ async fn every_refusal_stops_the_commands_behind_it() {
         };
         let of_batch: Vec<_> = of_batch.into_iter().filter_map(|told| told.outcome).collect();
         for told in [outcomes.into_values().collect(), of_batch] {
-            assert!(matches!(told[..], [Outcome::Invalid(_), Outcome::NotAppended(_)] | []), "{told:?}");
+            assert_matches!(told[..], [Outcome::Invalid(_), Outcome::NotAppended(_)] | [], "{told:?}");
         }
     }
     assert!(one.node.state().await.sidecars.is_empty());
@@ -236,8 +237,8 @@ async fn a_closed_node_refuses_each_command_of_a_stream() {
     caller.send(vec![item(1, RouterCommand::Noop), item(2, RouterCommand::Noop)]).await;
     let (outcomes, end) = caller.finish().await;
     end.expect("it ends well");
-    assert!(matches!(outcomes[&1], Outcome::ReplicaFailed(_)), "{outcomes:?}");
-    assert!(matches!(outcomes[&2], Outcome::NotAppended(_)), "{outcomes:?}");
+    assert_matches!(outcomes[&1], Outcome::ReplicaFailed(_), "{outcomes:?}");
+    assert_matches!(outcomes[&2], Outcome::NotAppended(_), "{outcomes:?}");
     one.edge.shutdown().await;
 }
 
@@ -413,6 +414,6 @@ async fn readers_neither_stream_nor_open_sessions() {
         RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset: 0, rewind: true };
     caller.send(vec![item(1, rewind)]).await;
     let (outcomes, _) = caller.finish().await;
-    assert!(matches!(&outcomes[&1], Outcome::Invalid(why) if why.field == "rewind"));
+    assert_matches!(&outcomes[&1], Outcome::Invalid(why) if why.field == "rewind");
     one.stop().await;
 }

@@ -1,5 +1,6 @@
 //! Uploads of backups over connections that break.
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -118,7 +119,7 @@ async fn a_stalled_upload_ends_and_the_next_call_resumes_it() {
     let options = UploadOptions { patience: Duration::from_secs(2), ..UploadOptions::default() };
     let begun = Instant::now();
     let ended = upload_backup(channel, &file, "a", options).await;
-    assert!(matches!(ended, Err(ClientError::Deadline { .. })), "{ended:?}");
+    assert_matches!(ended, Err(ClientError::Deadline { .. }));
     assert!(begun.elapsed() < Duration::from_secs(60));
     let mut backup = operator(&two).await;
     let begun = Instant::now();

@@ -1,5 +1,6 @@
 //! Logs and nodes with direct writes on ext4 and XFS, and logs whose file system fails.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -246,7 +247,7 @@ async fn write_much(site: &Site) -> u64 {
             expected_version: None,
         };
         let outcome = session.propose(command).await;
-        assert!(matches!(outcome, Err(ClientError::Rejected(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(ClientError::Rejected(_)));
     }
     commit(site).await
 }

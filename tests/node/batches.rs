@@ -1,5 +1,6 @@
 //! `propose_batch`: each command is applied once and in order, and a batch that stops leaves no gap.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -154,7 +155,7 @@ async fn a_batch_stops_at_an_invalid_command() {
         batch[invalid as usize].2 = "x".repeat(2 << 20);
         let error = follower.propose_batch_within(batch, PATIENCE).await.expect_err("too large");
 
-        assert!(matches!(error.cause, ProposeError::Invalid(_)), "{error}");
+        assert_matches!(error.cause, ProposeError::Invalid(_), "{error}");
         assert_in_order(&error.outcomes);
         assert_eq!((error.outcomes.len() as u64, error.unknown), (invalid, 0));
         assert_eq!(applied(&cluster, invalid).await, invalid);

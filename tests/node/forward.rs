@@ -1,5 +1,6 @@
 //! Proposals forwarded by followers, through the node's handle and through a client edge.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -40,16 +41,16 @@ async fn a_follower_forwards_proposals_on_request() {
         let command = pipeline(&format!("p-{nth}"));
         let response = node.propose_with(command.clone(), PASS_ON).await;
         let response = response.expect("applied");
-        assert!(matches!(response.outcome, Outcome::Applied(_)));
+        assert_matches!(response.outcome, Outcome::Applied(_));
         assert!(!response.duplicate && response.index > 0 && response.time_ms > 0);
         assert_eq!(response.term, leader.current_term());
         let again = node.propose_with(command, PASS_ON).await;
         let again = again.expect("answered");
-        assert!(matches!(again.outcome, Outcome::Unchanged(_)));
+        assert_matches!(again.outcome, Outcome::Unchanged(_));
         // A refusal by the state machine is a response like any other.
         let other = node.propose_with(taken(&format!("p-{nth}")), PASS_ON);
         let other = other.await.expect("answered");
-        assert!(matches!(other.outcome, Outcome::Rejected(_)));
+        assert_matches!(other.outcome, Outcome::Rejected(_));
         let plain = node.propose(pipeline("no")).await.expect_err("not asked to");
         match plain {
             ProposeError::NotLeader(hint) => assert_eq!(hint.node, Some(leader.id())),
@@ -75,7 +76,7 @@ async fn a_follower_forwards_proposals_on_request() {
     let ids: Vec<_> = state.pipelines.keys().map(String::from).collect();
     assert_eq!(ids, ["leader", "p-0", "p-1"]);
     let invalid = followers[0].propose_with(pipeline(""), PASS_ON).await;
-    assert!(matches!(invalid, Err(ProposeError::Invalid(_))));
+    assert_matches!(invalid, Err(ProposeError::Invalid(_)));
     three.stop().await;
 }
 
@@ -244,8 +245,8 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
         }
     }
     sender.await.expect("sent");
-    assert!(matches!(others.get(&ITEMS), Some(Item::Invalid(_))));
-    assert!(matches!(others.get(&(ITEMS + 1)), Some(Item::NotAppended(_))));
+    assert_matches!(others.get(&ITEMS), Some(Item::Invalid(_)));
+    assert_matches!(others.get(&(ITEMS + 1)), Some(Item::NotAppended(_)));
     assert_eq!(others.len(), 2, "{others:?}");
     assert!(indexes.remove(&(ITEMS + 2)).is_some(), "it does not mind");
     assert_eq!(indexes.len() as u64, ITEMS);
@@ -271,7 +272,7 @@ async fn batches_and_the_client_work_through_a_follower() {
     let refused = router.propose_batch(batch(false)).await.expect("told");
     for told in refused.into_inner().outcomes.into_iter().take(2) {
         let not_here = told.outcome.expect("an outcome");
-        assert!(matches!(not_here, Item::NotLeader(_) | Item::NotAppended(_)), "{not_here:?}");
+        assert_matches!(not_here, Item::NotLeader(_) | Item::NotAppended(_));
     }
     let told = router.propose_batch(batch(true)).await.expect("told");
     let told = told.into_inner().outcomes.into_iter();

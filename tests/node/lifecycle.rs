@@ -1,5 +1,6 @@
 //! Start, shutdown and restart of one node.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -80,7 +81,7 @@ async fn a_directory_is_locked_while_its_node_runs() {
     let node = start_leader(&places).await;
     let second = start(&places).await;
     let error = second.expect_err("the directory is in use");
-    assert!(matches!(error, StartError::Storage(_)), "{error}");
+    assert_matches!(error, StartError::Storage(_));
     // Dropping the last handle closes the node in the background.
     drop(node);
     let begun = Instant::now();

@@ -1,5 +1,6 @@
 //! Changes of the members by their IDs.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, RwLock};
@@ -155,7 +156,7 @@ async fn a_node_can_give_up_its_vote_and_then_changes_nothing() -> Outcome {
     assert_eq!(first.set_voters([1, 2], MINUTE).await, refused);
     assert_eq!(first.remove_member(1, MINUTE).await, refused);
     for impossible in [second.set_voters([], MINUTE).await, second.remove_member(2, MINUTE).await] {
-        assert!(matches!(impossible, Err(MembersError::Refused(_))));
+        assert_matches!(impossible, Err(MembersError::Refused(_)));
     }
     second.set_voters([1, 2], MINUTE).await?;
     second.remove_member(2, MINUTE).await?;

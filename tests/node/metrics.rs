@@ -1,5 +1,7 @@
 //! Metrics of several clusters in one process.
 
+use std::assert_matches;
+
 use conveyor_raft::RouterCommand;
 
 use crate::common;
@@ -38,6 +40,6 @@ async fn every_series_of_a_labelled_cluster_has_its_name() {
     assert!(series.iter().any(|key| key.contains("handshake")));
     for key in series {
         let cluster = key.split('/').nth(1);
-        assert!(matches!(cluster, Some("north" | "south")), "{key}");
+        assert_matches!(cluster, Some("north" | "south"), "{key}");
     }
 }

@@ -1,5 +1,6 @@
 //! A panic or an error in a method of a state machine costs one call, or shows in the status.
 
+use std::assert_matches;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +145,7 @@ async fn a_command_that_does_not_decode_is_refused_on_every_path() {
                 node.submit(faulty(text), FORWARD).err(),
                 pipelined(&node, text).await.err(),
             ] {
-                assert!(matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(text)), "{error:?}");
+                assert_matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(text));
             }
             let refused = session.propose(faulty(text)).await.expect_err("refused");
             assert_eq!(refused.certainty, Certainty::NotApplied);

@@ -1,5 +1,6 @@
 //! Probes of a node whose state machine hangs.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -134,7 +135,7 @@ async fn a_hanging_state_machine_blocks_no_other_call() {
     assert!(node.applied_within(moment).await.is_none());
     let options = ReadOptions { consistency: ReadConsistency::Local, deadline: Some(moment) };
     let read = node.read_with(options).await;
-    assert!(matches!(read, Err(ReadError::Deadline)), "{read:?}");
+    assert_matches!(read, Err(ReadError::Deadline));
     let state = tokio::time::timeout(moment, node.state()).await;
     assert!(state.is_err(), "it waits, and only it");
     let status = node.status();

@@ -1,5 +1,6 @@
 //! The manual's recipes for a service that moves here from another Raft library.
 
+use std::assert_matches;
 use std::ops::Bound;
 use std::time::UNIX_EPOCH;
 
@@ -40,7 +41,7 @@ async fn a_deposed_leader_is_not_confirmed_and_its_decisions_are_not_applied() -
     let term = former.confirm_leadership().await?;
     let follower = cluster.node(former.id() % 3 + 1);
     let refused = follower.confirm_leadership().await;
-    assert!(matches!(refused, Err(LeadershipError::NotLeading(_))));
+    assert_matches!(refused, Err(LeadershipError::NotLeading(_)));
 
     cluster.isolate(former.id());
     let (confirmed, plain, fenced, given) = tokio::join!(

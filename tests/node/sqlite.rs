@@ -3,6 +3,7 @@
 #[path = "../../examples/sqlite/store.rs"]
 mod store;
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -66,7 +67,7 @@ async fn bad_statements_are_refused_and_stop_no_node() {
         "INSERT INTO t VALUES (2, date('now'))",
     ] {
         let refused = cluster.propose(sql.into()).await;
-        assert!(matches!(refused, Err(ProposeError::Invalid(_))), "{sql}");
+        assert_matches!(refused, Err(ProposeError::Invalid(_)), "{sql}");
     }
     for sql in [
         "INSERT INTO t VALUES (2, 2), (1, 1)",

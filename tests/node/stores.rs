@@ -1,5 +1,6 @@
 //! What a node promises a store on disk: its views, exports as a stream, failing commands, seeding and shutdowns.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::node::recover::seed;
@@ -140,7 +141,7 @@ async fn a_view_that_cannot_be_opened_fails_only_its_read() {
     disks.with(1, |disk| disk.failing.push("view"));
     cluster.propose("a".into()).await.expect("applied");
     let refused = node.read(ReadConsistency::Local).await.err();
-    assert!(matches!(refused, Some(ReadError::Failed(why)) if why.contains("view is refused")));
+    assert_matches!(refused, Some(ReadError::Failed(why)) if why.contains("view is refused"));
     disks.with(1, |disk| disk.failing.clear());
     cluster.propose("b".into()).await.expect("applied");
     node.shutdown().await;
@@ -217,7 +218,7 @@ async fn a_command_that_a_learner_has_applied_is_not_skipped() {
     // The leader hears of it with the answer to one of these twenty heartbeats.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let refused = leader.skip_entry(index).await;
-    assert!(matches!(refused, Err(ChangeError::Invalid(why)) if why.contains("has applied")));
+    assert_matches!(refused, Err(ChangeError::Invalid(why)) if why.contains("has applied"));
 }
 
 #[tokio::test]

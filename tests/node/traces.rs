@@ -1,5 +1,6 @@
 //! Tracing spans that follow commands through three nodes.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
@@ -233,7 +234,7 @@ async fn spans_cover_a_command_from_proposal_to_response() {
 
     // What is refused ends with its refusal.
     let refused = follower.propose(RouterCommand::Noop).await;
-    assert!(matches!(refused, Err(ProposeError::NotLeader(_))));
+    assert_matches!(refused, Err(ProposeError::NotLeader(_)));
     let last = |keep: &Keep| keep.commands("node", node).pop();
     let (command, stages) = keep.ended(last).await;
     assert_eq!(command.fields["outcome"], "not_leader");

@@ -3,6 +3,7 @@
 #[path = "../../examples/upgrade/main.rs"]
 mod example;
 
+use std::assert_matches;
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
@@ -181,7 +182,7 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
             old.leader().await;
         }
         let refused = new.propose(2).await.expect_err("refused");
-        assert!(matches!(refused, ProposeError::Invalid(_)));
+        assert_matches!(refused, ProposeError::Invalid(_));
         says(refused, "needs version 2, and the cluster is at 1: nodes 1, 3 run an older program");
         let node = new.node(2);
         let submitted = node.submit(2, FORWARD).expect("queued");
@@ -300,7 +301,7 @@ async fn a_new_cluster_has_the_newest_version_and_an_older_node_says_why_it_does
     };
     let first = start(1).await;
     let early = first.propose(2).await;
-    assert!(matches!(early, Err(ProposeError::NotLeader(_))), "{early:?}");
+    assert_matches!(early, Err(ProposeError::NotLeader(_)));
     let second = start(2).await;
     until("the first entry", || first.applied_index() > 0).await;
     assert_eq!(*first.read(ReadConsistency::AtLeast(1)).await.expect("read").view, [20]);

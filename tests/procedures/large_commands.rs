@@ -4,6 +4,7 @@
 #[allow(dead_code, reason = "the program `node` uses the rest")]
 mod toy_store;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::process::Command;
@@ -145,7 +146,7 @@ impl Service {
         let client = self.client(1);
         client.propose_once_to::<Machine>(&command(0, 100)).await.expect("applied");
         let refused = client.propose_once_to::<Machine>(&command(0, 2 * MIB)).await;
-        assert!(matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains(lacking)), "{refused:?}");
+        assert_matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains(lacking));
 
         self.start(3, true);
         for node in 1..=3 {
@@ -314,7 +315,7 @@ async fn a_sole_member_rises_over_small_segments_and_its_watcher_keeps_up() {
         node.wait_until_leading().await.expect("it leads");
         node.propose_with(command(1, limit), FORWARD).await.expect("applied");
         let refused = node.propose(command(1, limit + 1)).await;
-        assert!(matches!(refused, Err(ProposeError::Invalid(_))), "{refused:?}");
+        assert_matches!(refused, Err(ProposeError::Invalid(_)));
     };
     let node = start(small_log.large_commands(false)).await.expect("it starts");
     assert_limit(&watched(node.clone()), MAX_COMMAND - 2).await;

@@ -1,5 +1,7 @@
 //! Lists that are too long for a worker of the runtime, and a slow snapshot.
 
+use std::assert_matches;
+
 use conveyor_raft::grpc::connect;
 use conveyor_raft::proto::conveyor_etl::registry::ListServicesRequest;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
@@ -76,7 +78,7 @@ async fn snapshot_outlasts_the_default_timeout_and_keeps_one_that_is_given() {
     let certs = site.path("certs").display().to_string();
     let args = ["snapshot", "-e", &endpoint, "--certs", &certs];
     let hurried = run(&[&args[..], &["--timeout", "1"]].concat());
-    assert!(matches!(hurried.status.code(), Some(3 | 5)), "{hurried:?}");
+    assert_matches!(hurried.status.code(), Some(3 | 5), "{hurried:?}");
     let patient = run(&args);
     assert!(stdout(&patient).contains("snapshot of entry"), "{patient:?}");
 }

@@ -1,5 +1,6 @@
 //! A cluster that lost its majority is recovered as another cluster.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Output;
 
@@ -38,7 +39,7 @@ fn members(site: &Site, args: &[&str]) -> String {
     // An election may interrupt a step, which can be repeated.
     until(&format!("{args:?}"), || {
         let output = run(&[&["members"], args, &of_all].concat());
-        assert!(matches!(output.status.code(), Some(0 | 3 | 5)), "{output:?}");
+        assert_matches!(output.status.code(), Some(0 | 3 | 5), "{output:?}");
         output.status.success().then(|| stdout(&output))
     })
 }

@@ -1,5 +1,6 @@
 //! Certificate files: what `certs init` writes, and what a node refuses to start with.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -83,7 +84,7 @@ fn init_overwrites_no_file_and_leaves_none_when_refused() {
     let report = init(dir.path(), &options()).expect("beside other files");
     let before = fs::read(dir.path().join("peer-ca.key")).expect("there");
     let error = init(dir.path(), &options()).expect_err("twice");
-    assert!(matches!(error, CertsError::Exists(_)), "{error}");
+    assert_matches!(error, CertsError::Exists(_));
     assert_eq!(fs::read(dir.path().join("peer-ca.key")).expect("there"), before);
     // One file in the way is enough, and nothing else appears beside it.
     let other = tempfile::tempdir().expect("folder");
@@ -101,14 +102,14 @@ fn names_are_checked_before_files_are_written() {
     let nodes = |nodes: &[u64]| generate("x", nodes, &[]).map(|_| ());
     for bad in ["", "Prod", "a/b", "a\"b", "../x", &"a".repeat(64)] {
         let error = generate(bad, &[1], &[]).map(|_| ()).expect_err(bad);
-        assert!(matches!(error, CertsError::Name(_)));
+        assert_matches!(error, CertsError::Name(_));
     }
     for bad in [&[][..], &[0], &[1, 1], &[2, 0]] {
-        assert!(matches!(nodes(bad), Err(CertsError::Nodes(_))), "{bad:?}");
+        assert_matches!(nodes(bad), Err(CertsError::Nodes(_)), "{bad:?}");
     }
     for bad in ["", "a b", "-a", "a..b", "http://x", &"a".repeat(300)] {
         let error = generate("x", &[1], &[bad.to_owned()]).map(|_| ());
-        assert!(matches!(error, Err(CertsError::Host(_))), "{bad}");
+        assert_matches!(error, Err(CertsError::Host(_)), "{bad}");
     }
 }
 
@@ -120,7 +121,7 @@ fn keys_readable_by_others_are_refused() {
     for bad in [0o644, 0o640, 0o604, 0o660, 0o777, 0o620] {
         set_mode(&files.key, bad);
         let error = Credentials::load(&files).expect_err("readable by others");
-        assert!(matches!(error, CredentialsError::Mode { .. }));
+        assert_matches!(error, CredentialsError::Mode { .. });
         let text = error.to_string();
         let remedy = format!("chmod 600 {}", files.key.display());
         assert!(text.contains(&remedy), "{text}");
@@ -156,7 +157,7 @@ fn unusable_files_are_named() {
         CredentialFiles { crl: garbage.clone(), ..good.clone() },
     ] {
         let error = Credentials::load(&files).expect_err("garbage");
-        assert!(matches!(error, CredentialsError::Pem { .. }), "{error}");
+        assert_matches!(error, CredentialsError::Pem { .. });
         assert!(error.to_string().contains("garbage"), "{error}");
     }
 }
@@ -169,17 +170,17 @@ fn mismatched_files_are_refused() {
     let other = CredentialFiles::in_dir(dir.path(), 2);
     let mixed = CredentialFiles { key: other.key.clone(), ..good.clone() };
     let error = Credentials::load(&mixed).expect_err("another key");
-    assert!(matches!(error, CredentialsError::KeyMismatch), "{error}");
+    assert_matches!(error, CredentialsError::KeyMismatch);
     let edge = CredentialFiles {
         cert: dir.path().join("node-1/edge.pem"),
         key: dir.path().join("node-1/edge.key"),
         ..good.clone()
     };
     let error = Credentials::load(&edge).expect_err("an edge is no peer");
-    assert!(matches!(error, CredentialsError::Identity(IdentityError::NotPeer)), "{error}");
+    assert_matches!(error, CredentialsError::Identity(IdentityError::NotPeer));
     let wrong_ca = CredentialFiles { ca: dir.path().join("client-ca.pem"), ..good };
     let error = Credentials::load(&wrong_ca).expect_err("not signed by it");
-    assert!(matches!(error, CredentialsError::Untrusted(_)), "{error}");
+    assert_matches!(error, CredentialsError::Untrusted(_));
 }
 
 #[test]

@@ -87,7 +87,7 @@ impl Flooded {
         let endpoint = self.runtime.block_on(async { client_endpoint() });
         let floods = (0..96)
             .map(|nth| {
-                let pair = Some(good).filter(|_| nth % 3 > 0);
+                let pair = (nth % 3 > 0).then_some(good);
                 let tls = client_tls(&self.certs.ca.peer_ca().cert, pair);
                 let crypto = QuicClientConfig::try_from(tls).expect("suite");
                 let mut config = quinn::ClientConfig::new(Arc::new(crypto));

@@ -1,5 +1,6 @@
 //! Two transports on loopback: stream classes, epochs, order and limits.
 
+use std::assert_matches;
 use std::collections::HashSet;
 use std::net::UdpSocket;
 use std::process::Command;
@@ -229,7 +230,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
         // The others do not notice.
         let prev = LogId::new(1, 0);
         one.send(3, &append(other, round, prev, 1), &[run_of(prev, 1, 100)]);
-        assert!(matches!(next_message(&three), (1, Message::Append(_))));
+        assert_matches!(next_message(&three), (1, Message::Append(_)));
         // Once it reads, all that was taken comes, in order, and the sender is told.
         for expected in before + 1..=seq {
             let (_, Message::Append(request)) = next_message(&two) else { panic!("only appends were sent") };
@@ -248,7 +249,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
     assert!(second * 4 >= first * 3, "as much as the first time: {taken:?}");
     let prev = LogId::new(1, seq);
     one.send(2, &append(slow, seq + 1, prev, 0), &[]);
-    assert!(matches!(next_message(&two), (1, Message::Append(_))));
+    assert_matches!(next_message(&two), (1, Message::Append(_)));
 }
 
 #[test]
@@ -257,7 +258,7 @@ fn reopening_a_stream_starts_a_new_epoch() {
     let first = one.up(2, Class::Data);
     let prev = LogId::new(1, 0);
     one.send(2, &append(first, 1, prev, 0), &[]);
-    assert!(matches!(next_message(&two), (1, Message::Append(_))));
+    assert_matches!(next_message(&two), (1, Message::Append(_)));
     for round in 1..=5 {
         one.transport.reopen(2);
         let (ended, _) = one.down(2, Class::Data);

@@ -1,5 +1,6 @@
 //! Connections of every class end for each reason, leave nothing behind, and work again.
 
+use std::assert_matches;
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,7 +188,7 @@ fn only_new_addresses_that_fit_end_a_connection_and_only_the_accepted_control_on
     let mut long = options(&certs, 1);
     long.facts.client_endpoint = "a".repeat(400);
     let refused = RaftTransport::bind(long, Arc::new(|_| ()));
-    assert!(matches!(refused, Err(TransportError::Addresses)));
+    assert_matches!(refused, Err(TransportError::Addresses));
 }
 
 #[test]

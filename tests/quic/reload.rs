@@ -1,5 +1,6 @@
 //! Reloading certificates, keys, CA bundles and revocation lists in running transports.
 
+use std::assert_matches;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -246,7 +247,7 @@ fn an_invalid_reload_keeps_the_former_credentials() {
     good(2);
     for (generation, wrong) in [(3, issued.credentials(2, 1)), (4, other.credentials(1).expect("another cluster's"))] {
         let error = nodes[0].transport.reload(wrong).expect_err("not its own");
-        assert!(matches!(error, ReloadError::Other { .. }), "{error}");
+        assert_matches!(error, ReloadError::Other { .. });
         assert!(error.to_string().contains("stays in force"), "{error}");
         good(generation);
     }

@@ -1,5 +1,6 @@
 //! Certificates derived from a secret.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -70,10 +71,10 @@ fn only_generated_secrets_are_accepted_and_none_is_shown() {
         format!("{good}AAAA"),
     ] {
         let refused = format!("{good} {wrong}").parse::<Secret>();
-        assert!(matches!(refused, Err(SecretError::Malformed(2))), "{wrong}");
+        assert_matches!(refused, Err(SecretError::Malformed(2)), "{wrong}");
     }
-    assert!(matches!(" \n".parse::<Secret>(), Err(SecretError::Empty)));
-    assert!(matches!(Secret::load(&good), Err(SecretError::NotAPath)));
+    assert_matches!(" \n".parse::<Secret>(), Err(SecretError::Empty));
+    assert_matches!(Secret::load(&good), Err(SecretError::NotAPath));
     let secret: Secret = good.parse().expect("a secret");
     assert_eq!(format!("{secret:?}"), "Secret { .. }");
     assert!(Credentials::from_secret(&secret, "shop", 1).is_ok());
@@ -100,7 +101,7 @@ fn exports_share_a_directory_and_contain_no_key_of_a_ca() {
     client(&secret, "first").expect("written");
     ca(&secret, "shop").export_nodes(&dir, &[2], &[]).expect("written");
     Credentials::load(&CredentialFiles::in_dir(&dir, 2)).expect("usable");
-    assert!(matches!(client(&generated(), "second"), Err(CertsError::Exists(_))));
+    assert_matches!(client(&generated(), "second"), Err(CertsError::Exists(_)));
     let all = show(&dir).expect("listed");
     assert_eq!(all.len(), 5);
     for info in all {

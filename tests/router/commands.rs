@@ -1,5 +1,6 @@
 //! The effect, answer and refusals of each command, and its effect when repeated.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use super::support::Router;
@@ -296,10 +297,7 @@ fn invalid_group_commands_are_rejected() {
         rewind: false,
     };
     let outcome = router.apply(half);
-    assert!(
-        matches!(outcome, Outcome::Rejected(Rejection::Invalid { ref field, .. }) if field == "generation"),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Outcome::Rejected(Rejection::Invalid { ref field, .. }) if field == "generation");
     router.applied(r#"{"LeaveGroup":{"service_id":"a","group_id":"g"}}"#);
     router.applied(r#"{"LeaveGroup":{"service_id":"b","group_id":"g"}}"#);
     assert_eq!(router.state().groups["g"].generation, 4, "an empty group stays");
@@ -316,7 +314,7 @@ fn one_fence_applies_to_a_whole_plural_commit() {
     };
     router.applied(&commit(r#"{"s":{"0":5,"1":5},"t":{"1":2}}"#));
     let rejection = router.rejected(&commit(r#"{"s":{"0":6,"2":6}}"#));
-    assert!(matches!(rejection, Rejection::NotOwner { partition: 2, .. }));
+    assert_matches!(rejection, Rejection::NotOwner { partition: 2, .. });
     let answer = router.applied(&commit(r#"{"s":{"0":4,"1":6}}"#));
     let CommandOutput::GroupOffsets { behind } = answer else {
         panic!("{answer:?}");

@@ -1,5 +1,7 @@
 //! Leases run on the time of the log, which excludes time without a leader.
 
+use std::assert_matches;
+
 use super::support::Router;
 use conveyor_raft::router::{CommandOutput, Outcome, RouterCommand};
 use conveyor_raft::state_machine::StateMachine;
@@ -55,7 +57,7 @@ fn a_renewal_before_the_expiry_wins() {
     let command = due(&router).expect("due");
     router.applied(r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"s"}}"#);
     router.applied(r#"{"RenewLease":{"service_id":"free"}}"#);
-    assert!(matches!(router.apply(command), Outcome::Unchanged(_)));
+    assert_matches!(router.apply(command), Outcome::Unchanged(_));
     assert_eq!(router.state().services.len(), 2);
 }
 

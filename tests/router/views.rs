@@ -1,5 +1,6 @@
 //! Views of old states: they are cheap to take and to hold.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ impl Writer {
         self.index += 1;
         let context = ApplyContext { index: self.index, term: 1, time_us: self.index };
         let outcome = self.machine.apply(&context, command).outcome;
-        assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Applied(_));
     }
 
     fn offset(&mut self, number: u64) {

@@ -1,5 +1,6 @@
 //! What a host learns about its callers, and the commands that it refuses.
 
+use std::assert_matches;
 use std::sync::mpsc;
 
 use conveyor_raft::client::ClientError;
@@ -68,7 +69,7 @@ async fn a_command_that_the_host_refuses_enters_no_log() {
         let error = result.expect_err("refused");
         assert_eq!(error.certainty(), Certainty::NotApplied);
         assert!(error.to_string().contains(why), "{error}");
-        assert!(matches!(error, ClientError::Refused(it) if it.code() == Code::PermissionDenied));
+        assert_matches!(error, ClientError::Refused(it) if it.code() == Code::PermissionDenied);
     };
     let (last, bug) = (node.status().last, Command::Add("a bug".into()));
     assert_refused(client.propose_to::<Jobs>(&finish).await, "only the leader");

@@ -1,5 +1,6 @@
 //! The Rust client finds the leader of three processes, or reports that there is none.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
@@ -91,7 +92,7 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
     let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
     let refused = client.propose(renew).await.expect_err("refused");
     assert_eq!(refused.certainty(), Certainty::NoEffect);
-    assert!(matches!(refused, ClientError::Rejected(_)), "{refused}");
+    assert_matches!(refused, ClientError::Rejected(_));
 
     // Without a majority nothing is done, and the client does not claim to know more than it does.
     nodes.retain(|running| running.node == follower);
@@ -107,7 +108,7 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
         let alone = alone.expect_err("alone");
         command = command.min(begun.elapsed());
         assert_eq!(alone.certainty(), Certainty::NotApplied, "{alone}");
-        assert!(matches!(alone, ClientError::Deadline { .. }), "{alone}");
+        assert_matches!(alone, ClientError::Deadline { .. });
         let begun = Instant::now();
         let summary = client.summary(ReadConsistency::Linearizable).await;
         summary.expect_err("no quorum");

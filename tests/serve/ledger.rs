@@ -4,6 +4,7 @@
 #[allow(dead_code, reason = "the tests take the place of its main")]
 pub(crate) mod example;
 
+use std::assert_matches;
 use std::fs;
 
 use conveyor_raft::ReadConsistency::Linearizable;
@@ -240,7 +241,7 @@ async fn only_a_consumer_watches_and_only_the_outbox() {
     let behind_key = WatchOptions { after_key: Some(OUTBOX.into()), ..of(&[OUTBOX]) };
     for options in [of(&[OUTBOX]), resumed, behind_key] {
         assert_eq!(first("bob", options.clone()).await, Err(Code::PermissionDenied));
-        assert!(matches!(first("audit", options).await, Ok(MachineNews::State(_) | MachineNews::Changes(_))));
+        assert_matches!(first("audit", options).await, Ok(MachineNews::State(_) | MachineNews::Changes(_)));
     }
     for prefixes in [&[][..], &["/"], &[OUTBOX, "/accounts/"]] {
         assert_eq!(first("audit", of(prefixes)).await, Err(Code::PermissionDenied), "{prefixes:?}");

@@ -1,5 +1,6 @@
 //! Serde commands that would not be decoded as they were written, from a client and from the node's own process.
 
+use std::assert_matches;
 use std::collections::HashSet;
 
 use conveyor_raft::client::{ClientError, TypedClient};
@@ -80,14 +81,14 @@ async fn a_command_that_would_change_on_its_way_is_refused() {
         (Command::Untagged(Untagged::Put { key: 1, value: 2 }), "`Untagged.value`"),
     ] {
         let remote = client.propose_once(&command).await;
-        assert!(matches!(&remote, Err(ClientError::Invalid { why, .. }) if why.contains(cause)), "{remote:?}");
+        assert_matches!(&remote, Err(ClientError::Invalid { why, .. }) if why.contains(cause));
         let local = node.propose(command).await;
-        assert!(matches!(&local, Err(ProposeError::Invalid(error)) if error.why.contains(cause)), "{local:?}");
+        assert_matches!(&local, Err(ProposeError::Invalid(error)) if error.why.contains(cause));
     }
 
     // Here the node itself would leave out the field.
     let untyped = client.untyped().propose_bytes(*b"\x81\xa5Retry\x81\xa5times\xc0").await;
-    assert!(matches!(&untyped, Err(ClientError::Invalid { why, .. }) if why.contains("`times`")), "{untyped:?}");
+    assert_matches!(&untyped, Err(ClientError::Invalid { why, .. }) if why.contains("`times`"));
     assert_eq!(node.state().await.0, 0);
 }
 

@@ -1,5 +1,6 @@
 //! Watches that begin behind a key, and the consumer of `examples/ledger`.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
@@ -85,7 +86,7 @@ async fn a_key_that_does_not_fit_the_prefixes_is_refused() {
     let with = |prefixes| WatchOptions { prefixes, ..behind(OUTBOX) };
     let long = OUTBOX.repeat(1000);
     for options in [behind("/accounts/"), behind(""), behind(&long), with(vec![]), with(vec![OUTBOX.into(); 2])] {
-        assert!(matches!(node.watch_with(options.clone()), Err(WatchError::Prefixes(_))));
+        assert_matches!(node.watch_with(options.clone()), Err(WatchError::Prefixes(_)));
         let refused = client(&server, Role::Reader, "audit").watch(options).next().await;
         assert!(refused.is_err_and(|error| error.to_string().contains("`after_key`")));
     }
@@ -97,10 +98,7 @@ async fn a_node_that_cannot_begin_behind_a_key_says_so() {
     let _guard = waiting_guard();
     let server = TestServer::start(ServerBuilder::router()).await;
     let refused = server.client(Role::Reader).watch(behind(OUTBOX)).next().await;
-    assert!(
-        matches!(&refused, Err(WatchFailure::Refused(error)) if error.to_string().contains("0.2.0")),
-        "{refused:?}"
-    );
+    assert_matches!(&refused, Err(WatchFailure::Refused(error)) if error.to_string().contains("0.2.0"));
 }
 
 /// A running consumer, and its file.
@@ -176,7 +174,7 @@ async fn a_consumer_misses_and_repeats_nothing_through_kills_restarts_and_a_rest
         servers.push(start(&old, node).await);
     }
     let resumed = servers[2].node().await?.watch([OUTBOX], WatchFrom::After(killed_at));
-    assert!(matches!(resumed, Err(WatchError::Compacted { .. })));
+    assert_matches!(resumed, Err(WatchError::Compacted { .. }));
     let mail = Consumer::start(&old, "mail", away);
 
     // Both consumers also have events that the backup lacks.

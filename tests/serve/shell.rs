@@ -8,6 +8,7 @@ mod v1;
 #[path = "../../examples/upgrade/v2.rs"]
 mod v2;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -406,7 +407,7 @@ async fn unknown_fields_are_refused_by_default_whatever_their_value() {
 
     let misspelt = b"\x81\xa3Set\x82\xa2to\x09\xa6onlyIf\x00";
     let single = library(&site, TIMEOUT).propose_bytes(*misspelt).await;
-    assert!(matches!(&single, Err(ClientError::Invalid { why, .. }) if why.contains("onlyIf")), "{single:?}");
+    assert_matches!(&single, Err(ClientError::Invalid { why, .. }) if why.contains("onlyIf"));
     assert_eq!(query(&site, "all"), json!([2]));
     // Entries of the log are decoded without the check.
     InMemory::<Store>::decode(misspelt).expect("lenient");

@@ -78,7 +78,7 @@ async fn a_variable_that_overrides_the_file_is_warned_of_after_the_first_line() 
 fn a_host_shows_its_own_version_in_its_log_its_status_and_its_metrics() {
     let args: Vec<_> = std::env::args().skip_while(|arg| arg != "--").skip(1).collect();
     if !args.is_empty() {
-        ServerBuilder::router().all_commands("7.8.9").run_with(args);
+        assert_eq!(ServerBuilder::router().all_commands("7.8.9").run_with(args), std::process::ExitCode::SUCCESS);
         return;
     }
     let _guard = common::waiting_guard();

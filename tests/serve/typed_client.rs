@@ -1,5 +1,6 @@
 //! The client of one state machine, and its settings from `client.toml`.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 
@@ -46,7 +47,7 @@ async fn the_plain_names_propose_query_and_watch() -> Outcome {
 
     let misnamed = TypedClient::<InMemory<Stock>, String, String>::from(client.untyped().clone());
     let refused = misnamed.query(&"nails".into(), Linearizable).await;
-    assert!(matches!(&refused, Err(ClientError::Invalid { field, .. }) if field == "answer"), "{refused:?}");
+    assert_matches!(&refused, Err(ClientError::Invalid { field, .. }) if field == "answer");
     Ok(())
 }
 
@@ -63,7 +64,7 @@ fn a_client_that_only_queries_outlives_its_first_runtime() -> Outcome {
         assert_eq!(runtime.block_on(client.query("nails", Linearizable))?.1, None);
         // An error of the query is still final.
         let refused = runtime.block_on(misnamed.query(&1, Linearizable));
-        assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
+        assert_matches!(refused, Err(ClientError::Refused(_)));
     }
     Ok(())
 }
@@ -273,6 +274,6 @@ async fn a_response_that_the_client_cannot_decode_does_not_stop_a_batch() -> Out
     let client = TypedClient::<InMemory<Old>>::from(server.client(Role::Writer));
 
     let outcomes = client.propose_batch(&[true, false, true]).await?;
-    assert!(matches!(outcomes[..], [Some(OldResponse::Granted), None, Some(OldResponse::Granted)]), "{outcomes:?}");
+    assert_matches!(outcomes[..], [Some(OldResponse::Granted), None, Some(OldResponse::Granted)], "{outcomes:?}");
     Ok(())
 }

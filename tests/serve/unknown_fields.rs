@@ -1,5 +1,6 @@
 //! Unknown fields of typed queries, and of the commands of a wrapped state. `shell.rs` has those of other commands.
 
+use std::assert_matches;
 use std::io::Read;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -149,7 +150,7 @@ async fn the_commands_of_a_wrapped_state_are_checked_too() -> Outcome {
     // The second value would be the struct's tag, if it had one.
     for sent in [&b"\x82\xa2to\x02\xa2if\x00"[..], b"\x82\xa2to\x02\xa2if\xa3Set"] {
         let refused = client.propose_bytes(sent).await;
-        assert!(matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains("`if`")), "{refused:?}");
+        assert_matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains("`if`"));
     }
     assert_eq!(server.node().await.state().await.0, 1);
     Ok(())

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 
@@ -72,14 +73,14 @@ fn names_are_never_overwritten_and_lists_are_sorted() {
         store.create(&id(name), state, Compression::None, &job(), |_| Ok(info(index))).expect("create");
     }
     let again = store.create(&id("a"), Box::new(Bytes(vec![])), Compression::None, &job(), |_| Ok(info(8)));
-    assert!(matches!(again, Err(BackupError::Exists(_))));
+    assert_matches!(again, Err(BackupError::Exists(_)));
     let list = store.list().expect("list");
     let names: Vec<_> = list.whole.iter().map(|listed| (listed.id.as_str(), listed.info.applied.index)).collect();
     assert_eq!(names, [("a", 1), ("a.1", 3), ("b", 2)]);
     assert!(list.damaged.is_empty());
 
     store.delete(&id("a")).expect("delete");
-    assert!(matches!(store.delete(&id("a")), Err(BackupError::NotFound(_))));
+    assert_matches!(store.delete(&id("a")), Err(BackupError::NotFound(_)));
     assert_eq!(files(&store), ["a.1.snapshot", "b.snapshot"]);
 }
 
@@ -87,19 +88,19 @@ fn names_are_never_overwritten_and_lists_are_sorted() {
 fn a_failed_write_leaves_nothing_and_names_a_full_disk() {
     let (_dir, store) = store();
     let full = Fails(io::ErrorKind::StorageFull);
-    assert!(matches!(
+    assert_matches!(
         store.create(&id("a"), Box::new(full), Compression::None, &job(), |_| Ok(info(1))),
         Err(BackupError::Full { .. })
-    ));
+    );
     let broken = Fails(io::ErrorKind::Other);
-    assert!(matches!(
+    assert_matches!(
         store.create(&id("a"), Box::new(broken), Compression::None, &job(), |_| Ok(info(1))),
         Err(BackupError::Io { .. })
-    ));
+    );
     let wrong = store.create(&id("a"), Box::new(Bytes(vec![1])), Compression::None, &job(), |_| {
         Err(crate::backup::verify::invalid("digest"))
     });
-    assert!(matches!(wrong, Err(BackupError::Damaged { .. })));
+    assert_matches!(wrong, Err(BackupError::Damaged { .. }));
     assert!(files(&store).is_empty());
 }
 
@@ -128,7 +129,7 @@ fn what_another_node_is_writing_stays() {
         assert_eq!(files(&other), ["a.partial"]);
         let state = Box::new(Bytes(vec![2; 10]));
         let same = other.create(&id("a"), state, Compression::None, &job(), |_| Ok(info(2)));
-        assert!(matches!(same, Err(BackupError::Exists(_))));
+        assert_matches!(same, Err(BackupError::Exists(_)));
         Ok(info(1))
     });
     assert_eq!(made.expect("made").info, info(1));

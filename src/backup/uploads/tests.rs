@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 
 use super::super::compression::Compression;
@@ -52,7 +53,7 @@ fn sent(store: &BackupStore, name: &str, (from, piece): (usize, &[u8]), whole: &
 
 fn breaks_off(store: &BackupStore, name: &str, to: usize, whole: &[u8]) {
     let broken = sent(store, name, (0, &whole[..to]), whole);
-    assert!(matches!(broken, Err(BackupError::Cancelled(_))), "{broken:?}");
+    assert_matches!(broken, Err(BackupError::Cancelled(_)));
 }
 
 #[test]
@@ -64,7 +65,7 @@ fn an_upload_that_breaks_off_anywhere_goes_on_to_the_same_state() {
         let mut at = 0;
         for cut in &cuts {
             let broken = sent(&store, "a", (at, &whole[at..*cut]), &whole);
-            assert!(matches!(broken, Err(BackupError::Cancelled(_))));
+            assert_matches!(broken, Err(BackupError::Cancelled(_)));
             at = *cut;
             let known = store.upload(&id("a")).expect("kept");
             assert_eq!((known.received, known.sum), (at as u64, sum(&whole)));
@@ -102,7 +103,7 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
     let mut leaving = Leaving(&whole, Some(job.cancel_on_drop()));
     let machine = RouterStateMachine::new();
     let ended = store.receive(&id("a"), (0, &mut leaving), sum(&whole), &job, machine);
-    assert!(matches!(ended, Err(BackupError::Cancelled(_))));
+    assert_matches!(ended, Err(BackupError::Cancelled(_)));
 
     let known = store.upload(&id("a")).expect("kept");
     assert_eq!(known.received, whole.len() as u64);
@@ -141,7 +142,7 @@ fn two_files_are_never_mixed() {
     // The right place in the wrong bytes: the sum is over the whole.
     breaks_off(&store, "a", half, &whole);
     let taken = sent(&store, "a", (half, &other[half..]), &whole);
-    assert!(matches!(taken, Err(BackupError::Damaged { .. })));
+    assert_matches!(taken, Err(BackupError::Damaged { .. }));
     assert_eq!(names(dir.path()), [""; 0], "and what is damaged is gone");
 
     // Another process wrote to the file.
@@ -219,7 +220,7 @@ fn one_at_a_time_under_one_name() {
             assert!(known.under_way);
             for from in [0, 1000] {
                 let second = sent(self.0, "a", (from, &self.2[from..]), self.2);
-                assert!(matches!(second, Err(BackupError::Exists(_))), "{second:?}");
+                assert_matches!(second, Err(BackupError::Exists(_)));
             }
             self.1.read(out)
         }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 use std::io::Write;
 use std::os::fd::AsRawFd;
@@ -153,7 +154,7 @@ fn a_backup_at_the_limit_of_size_is_either_readable_or_not_made() {
             if len + HEAD_LEN <= MAX || !is_noise && how != Compression::None {
                 assert_readers_take(&store, &made.expect(&case), &case);
             } else {
-                assert!(matches!(made, Err(BackupError::TooLarge { .. })), "{case}: {made:?}");
+                assert_matches!(made, Err(BackupError::TooLarge { .. }), "{case}: {made:?}");
                 assert_eq!(files(&store).len(), 0, "{case}");
             }
         }
@@ -190,7 +191,7 @@ fn a_head_that_lies_about_a_length_gets_little_decompressed() {
             let read = Arc::clone(&machine.read);
             if is_upload {
                 let refused = upload(&store, &file, machine);
-                assert!(matches!(refused, Err(BackupError::Damaged { .. })), "{refused:?}");
+                assert_matches!(refused, Err(BackupError::Damaged { .. }));
             } else {
                 let refused = verify_file(&path, machine, LIMITS).expect_err("refused");
                 assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
@@ -229,7 +230,7 @@ fn without_a_known_length_each_prefix_keeps_to_the_ratio() {
     fs::write(&path, &wrapped).expect("written");
     assert_refused(verify_file(&path, Checksum::default(), LIMITS));
     let refused = upload(&store, &wrapped, Checksum::default());
-    assert!(matches!(refused, Err(BackupError::TooLarge { .. })), "{refused:?}");
+    assert_matches!(refused, Err(BackupError::TooLarge { .. }));
 
     assert_readers_take(&store, &made, "the file itself");
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::super::compression;
 use super::super::tests::{LIMITS, files, id, info, job, sum};
 use super::*;
@@ -83,7 +85,7 @@ fn what_comes_is_kept_as_it_was_before_somebody_compressed_it() {
         assert_eq!(bytes(&store, &name), plain);
     }
     let again = sent(&store, "here", &plain);
-    assert!(matches!(again, Err(BackupError::Exists(_))), "{again:?}");
+    assert_matches!(again, Err(BackupError::Exists(_)));
     assert_eq!(files(&store).len(), 4);
 }
 
@@ -111,7 +113,7 @@ fn what_is_damaged_or_too_large_leaves_nothing() {
     let mut bomb = Vec::new();
     compression::compress(Compression::Zstd, &mut &*vec![0; 32 << 20], &mut bomb).expect("packed");
     let refused = sent(&store, "a", &bomb);
-    assert!(matches!(refused, Err(BackupError::TooLarge { .. })), "{refused:?}");
+    assert_matches!(refused, Err(BackupError::TooLarge { .. }));
 
     assert_eq!(files(&store).len(), 0);
     assert!(sent(&store, "a", &whole).is_ok());
@@ -142,7 +144,7 @@ fn a_cancelled_job_leaves_nothing() {
     drop(job.cancel_on_drop());
     let how = Compression::Zstd;
     let ended = store.create(&id("a"), state.freeze(), how, &job, |_| Err(std::io::Error::other("never asked")));
-    assert!(matches!(ended, Err(BackupError::Cancelled(_))), "{ended:?}");
+    assert_matches!(ended, Err(BackupError::Cancelled(_)));
     assert_eq!(files(&store).len(), 0);
 }
 
@@ -210,7 +212,7 @@ fn without_locks_a_node_gives_the_name_only_to_its_own_file() {
         let second = begin_unseen(&store, suffix, "half");
         store.publish(&id("a"), &first.path, &job()).expect("named");
         let late = store.publish(&id("a"), &second.path, &job());
-        assert!(matches!(late, Err(BackupError::Exists(_))), "{late:?}");
+        assert_matches!(late, Err(BackupError::Exists(_)));
         drop((first, second));
         assert_eq!(bytes(&store, "a"), b"whole");
         assert_eq!(files(&store), ["a.snapshot"]);

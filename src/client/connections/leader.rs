@@ -289,6 +289,8 @@ fn pause(failures: u32, hinted: bool) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -306,7 +308,7 @@ mod tests {
         leader.state.lock().await.current = Some(Arc::new(unused("http://127.0.0.1:1")));
         leader.connection(Instant::now() + Duration::from_secs(5)).await.expect("it is open");
         let late = leader.connection(Instant::now()).await.map(drop);
-        assert!(matches!(late, Err(ClientError::Deadline { .. })), "{late:?}");
+        assert_matches!(late, Err(ClientError::Deadline { .. }));
     }
 
     /// A connection that is never made.

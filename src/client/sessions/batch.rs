@@ -393,6 +393,8 @@ impl<C: Batched> Batch<C> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -406,7 +408,7 @@ mod tests {
         assert!(refusal.is_none());
         assert_eq!(batch.open(), Some(1..4));
         let refusal = batch.settle(1, vec![response(6), response(9), lost()]);
-        assert!(matches!(refusal, Some(Outcome::NotLeader(_))));
+        assert_matches!(refusal, Some(Outcome::NotLeader(_)));
         assert_eq!(batch.open(), Some(3..4));
         let indexes: Vec<_> = batch.results[..3].iter().flatten().flatten().map(|response| response.index).collect();
         assert_eq!(indexes, [5, 6, 7]);

@@ -515,6 +515,7 @@ async fn read_outcomes<R: OutcomeReader>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::future::poll_fn;
 
     use super::*;
@@ -560,10 +561,10 @@ mod tests {
         assert_eq!(take(&shared).await, Some(vec![0]));
         let mut queued = send(&shared, later);
         shared.abort("cut", Certainty::Unknown);
-        assert!(matches!(now(&mut taken), Some(StreamOutcome::Lost(why)) if why == "cut"));
-        assert!(matches!(now(&mut queued), Some(StreamOutcome::NotStarted(why)) if why == "cut"));
+        assert_matches!(now(&mut taken), Some(StreamOutcome::Lost(why)) if why == "cut");
+        assert_matches!(now(&mut queued), Some(StreamOutcome::NotStarted(why)) if why == "cut");
         let mut after = send(&shared, later);
-        assert!(matches!(now(&mut after), Some(StreamOutcome::NotStarted(why)) if why == "cut"));
+        assert_matches!(now(&mut after), Some(StreamOutcome::NotStarted(why)) if why == "cut");
         assert_eq!(take(&shared).await, None);
         assert!(!shared.has_waiting().await);
     }
@@ -577,11 +578,11 @@ mod tests {
         let mut soon = send(&shared, begun + SWEEP_INTERVAL);
         let mut late = send(&shared, begun + 9 * SWEEP_INTERVAL);
         let outcome = (&mut soon).await.expect("an outcome");
-        assert!(matches!(outcome, StreamOutcome::Lost(why) if why == NO_ANSWER));
+        assert_matches!(outcome, StreamOutcome::Lost(why) if why == NO_ANSWER);
         assert!(begun.elapsed() <= 2 * SWEEP_INTERVAL + SWEEP_INTERVAL / 2, "{:?}", begun.elapsed());
         assert!(now(&mut late).is_none(), "its time is not over");
         let outcome = (&mut late).await.expect("an outcome");
-        assert!(matches!(outcome, StreamOutcome::Lost(_)));
+        assert_matches!(outcome, StreamOutcome::Lost(_));
         assert!(begun.elapsed() >= 9 * SWEEP_INTERVAL);
         assert!(shared.state().waiting.is_empty());
     }
@@ -595,7 +596,7 @@ mod tests {
         let first = send(&shared, later);
         assert!(look().await.is_pending(), "others may have more");
         let second = send(&shared, later);
-        assert!(matches!(look().await, Poll::Ready(Some(items)) if items.ids() == [0, 1]));
+        assert_matches!(look().await, Poll::Ready(Some(items)) if items.ids() == [0, 1]);
         drop((first, second));
     }
 

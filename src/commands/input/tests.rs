@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::{Read, Write};
 
 use serde_json::json;
@@ -77,7 +78,7 @@ fn a_line_may_be_cut_into_pieces_at_any_byte() {
         let text = format!("\"{long}\"\r\n#{long} 1\r\n2");
         assert_eq!(piped(text, Shape::Any), [Ok(json!(long)), Ok(json!(2))]);
         let lone = piped(format!("\"{long}\"\r2"), Shape::Any);
-        assert!(matches!(lone.last(), Some(Err(why)) if why.contains("CR")), "{length}");
+        assert_matches!(lone.last(), Some(Err(why)) if why.contains("CR"), "{length}");
     }
 }
 
@@ -135,7 +136,7 @@ fn the_length_of_a_value_is_limited_but_not_that_of_a_list() {
     let text = "x".repeat(MAX_VALUE / 2);
     assert_eq!(piped(json!([text, text, text, text]).to_string(), Shape::Object), vec![Ok(json!(text)); 4]);
     let read = piped(json!(text.repeat(4)).to_string(), Shape::Object);
-    assert!(matches!(&read[..], [Err(why)] if why.contains("longer than")));
+    assert_matches!(&read[..], [Err(why)] if why.contains("longer than"));
 }
 
 #[test]

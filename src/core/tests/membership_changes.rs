@@ -1,5 +1,6 @@
 //! Changes of members.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::super::{
@@ -187,7 +188,7 @@ fn a_configuration_that_the_reserve_cannot_take_is_refused() {
     let many = (4..100).map(|node| Change::AddLearner(long(node)));
     one.change(many.collect());
     let refused = one.refusals();
-    assert!(matches!(refused[..], [ChangeError::Invalid(why)] if why.contains("too large")), "{refused:?}");
+    assert_matches!(refused[..], [ChangeError::Invalid(why)] if why.contains("too large"), "{refused:?}");
 }
 
 #[test]
@@ -314,7 +315,7 @@ fn a_new_leader_finishes_what_another_began() {
     one.takes(2);
     assert_eq!(one.voters(), (vec![1, 2], vec![]));
     let write = one.writes().pop().expect("the end of the change");
-    assert!(matches!(write.append, AppendSource::Configuration { index: 4, .. }));
+    assert_matches!(write.append, AppendSource::Configuration { index: 4, .. });
 }
 
 #[test]
@@ -666,7 +667,7 @@ fn a_change_needs_a_quorum_of_voters_that_have_answered_lately_in_this_term() {
     one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
     one.change(vec![Change::Remove(2)]);
     let refused = one.refusals();
-    assert!(matches!(refused[..], [ChangeError::Busy, ChangeError::Invalid(_)]), "{refused:?}");
+    assert_matches!(refused[..], [ChangeError::Busy, ChangeError::Invalid(_)], "{refused:?}");
     one.change(vec![Change::Remove(3)]);
     assert!(one.is_joint());
 }

@@ -1,5 +1,7 @@
 //! Replicas whose state machine stopped.
 
+use std::assert_matches;
+
 use super::super::{AppendSource, Change, ChangeError, Event, Input, Message, ReplicaState};
 use super::support::cores::{HEARTBEAT, T_MAX};
 use super::support::script::{Script, beat_reply, heartbeat};
@@ -67,9 +69,9 @@ fn a_quarantined_leader_transfers_leadership_to_a_healthy_voter() {
 #[test]
 fn an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
     let mut one = stopped();
-    assert!(matches!(one.skip(2), Some(ChangeError::Invalid(_))));
+    assert_matches!(one.skip(2), Some(ChangeError::Invalid(_)));
     one.is(2, ReplicaState::Quarantined);
-    assert!(matches!(one.skip(3), Some(ChangeError::Invalid(_))));
+    assert_matches!(one.skip(3), Some(ChangeError::Invalid(_)));
     assert_eq!(one.skip(2), None);
 }
 
@@ -133,7 +135,7 @@ fn an_entry_that_a_member_may_be_importing_is_not_skipped() {
     one.is(2, ReplicaState::Quarantined);
     one.acked(3);
     one.has_applied(3, ReplicaState::Member, 0);
-    assert!(matches!(one.skip(2), Some(ChangeError::Invalid(_))));
+    assert_matches!(one.skip(2), Some(ChangeError::Invalid(_)));
     // One that is only slow does not keep the cluster down.
     one.has_applied(3, ReplicaState::Member, 1);
     assert_eq!(one.skip(2), None);

@@ -160,6 +160,8 @@ impl Stream for Inbox {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::stream::{iter, repeat_with};
 
     use super::*;
@@ -177,7 +179,7 @@ mod tests {
             inbox.next().await.expect("a message").expect("no error");
             assert_eq!([1, 2].map(|id| inbox.is_cancelled(id)), expected);
         }
-        assert!(matches!(inbox.next().await, Some(Err(_))));
+        assert_matches!(inbox.next().await, Some(Err(_)));
         assert!(inbox.next().await.is_none());
     }
 

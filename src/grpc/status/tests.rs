@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use prost::Message;
 
 use super::*;
@@ -74,8 +76,6 @@ fn batch_items_have_the_same_details() {
         why: "is too long ".repeat(1000),
     });
     let outcome = of_item(4, failure(error, hint));
-    assert!(matches!(
-        outcome,
-        Outcome::Invalid(Invalid { item: Some(4), why, .. }) if why.len() == 1024
-    ));
+    assert_matches!(outcome,
+        Outcome::Invalid(Invalid { item: Some(4), why, .. }) if why.len() == 1024);
 }

@@ -1,5 +1,6 @@
 //! Directories of real nodes and some made by hand, and what is recovered from them.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -246,23 +247,23 @@ async fn the_old_id_and_existing_directories_are_refused() {
 
     let same = NewCluster::new(place.certs.ca.cluster(), 1);
     let said = check("new", &same);
-    assert!(matches!(said, RecoverError::SameCluster(_)), "{said}");
+    assert_matches!(said, RecoverError::SameCluster(_));
     let nobody = NewCluster::new(ClusterId([9; 16]), 0);
-    assert!(matches!(check("new", &nobody), RecoverError::Nobody));
+    assert_matches!(check("new", &nobody), RecoverError::Nobody);
     let within = check("old/new", &cluster);
     assert!(matches!(within, RecoverError::Within(_)) && within.to_string().contains("into a subdirectory"));
 
     fs::create_dir(place.path("there")).expect("a folder");
-    assert!(matches!(check("there", &cluster), RecoverError::Exists(_)));
+    assert_matches!(check("there", &cluster), RecoverError::Exists(_));
     // As a crash leaves it.
     fs::create_dir(place.path("new.partial")).expect("a folder");
     for name in ["new", "new/"] {
-        assert!(matches!(check(name, &cluster), RecoverError::Exists(_)));
+        assert_matches!(check(name, &cluster), RecoverError::Exists(_));
     }
-    assert!(matches!(check("no/new", &cluster), RecoverError::Io { .. }));
+    assert_matches!(check("no/new", &cluster), RecoverError::Io { .. });
 
     let long = NewCluster { peer_address: Some("a".repeat(1000)), ..cluster };
-    assert!(matches!(check("other", &long), RecoverError::Member(_)));
+    assert_matches!(check("other", &long), RecoverError::Member(_));
     assert!(!place.path("other").exists() && !place.path("other.partial").exists());
 }
 

@@ -352,6 +352,8 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::core::Recovered;
     use crate::node::NodeBuilder;
@@ -392,7 +394,7 @@ mod tests {
         let threads = [0, 33].map(|count| valid.clone().network_threads(count));
         for builder in wrong.into_iter().chain(threads) {
             let refused = builder.start(RouterStateMachine::new(), cluster.clone());
-            assert!(matches!(refused.await, Err(StartError::Config(_))));
+            assert_matches!(refused.await, Err(StartError::Config(_)));
         }
 
         for (listen, advertised) in [("127.0.0.1:0", ""), ("0.0.0.0:7", ""), ("127.0.0.1:7", "127.0.0.1:7")] {

@@ -1,5 +1,6 @@
 //! What a leader appends, holds back and refuses while its state machine is slow.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ fn an_idle_leader_admits_a_command_that_will_be_late_and_a_busy_one_admits_sessi
     drivers.run(100 * MILLISECOND, |_| false);
     assert_eq!(unapplied(&drivers, leader), 2);
     let [first, second] = answers.each_mut().map(|answer| drivers.settle(answer));
-    assert!(matches!(first, Err(ProposeError::Unknown { .. })));
+    assert_matches!(first, Err(ProposeError::Unknown { .. }));
     assert_eq!(second, Err(ProposeError::Deadline));
 }
 

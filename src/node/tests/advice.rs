@@ -1,5 +1,7 @@
 //! Each kind of advice has its own text, which only the end of its cause removes.
 
+use std::assert_matches;
+
 use super::drivers::{Drivers, led};
 use super::fault_isolation::others;
 use super::members::change;
@@ -46,7 +48,7 @@ fn differing() -> (Drivers, NodeId, LogIndex) {
 fn add_learner(drivers: &mut Drivers, leader: NodeId) {
     let replica = ReplicaId::new(4, drivers.node(leader).context.me.incarnation);
     let learner = MemberInfo { replica, peer_address: "node-4:1".to_owned(), ..MemberInfo::default() };
-    assert!(matches!(change(drivers, leader, Change::AddLearner(learner)), Some(Ok(_))));
+    assert_matches!(change(drivers, leader, Change::AddLearner(learner)), Some(Ok(_)));
     drivers.run(SECOND / 4, |_| false);
 }
 
@@ -82,7 +84,7 @@ fn a_former_leader_reports_states_that_differ_until_a_majority_agrees() {
 fn states_that_differ_are_reported_until_one_member_is_left_and_again_with_the_next() {
     let (mut drivers, leader, _) = differing();
     for (other, is_last) in others(leader).into_iter().zip([false, true]) {
-        assert!(matches!(change(&mut drivers, leader, Change::Remove(other)), Some(Ok(_))));
+        assert_matches!(change(&mut drivers, leader, Change::Remove(other)), Some(Ok(_)));
         drivers.run(SECOND / 4, |_| false);
         assert_eq!(advice(&drivers, leader).contains(DIFFER), !is_last);
         drivers.stop(other);
@@ -91,7 +93,7 @@ fn states_that_differ_are_reported_until_one_member_is_left_and_again_with_the_n
     let new = drivers.start_another();
     let replica = drivers.node(new).context.me;
     let voter = MemberInfo { replica, peer_address: "node-4:1".to_owned(), ..MemberInfo::default() };
-    assert!(matches!(change(&mut drivers, leader, Change::AddVoter(voter)), Some(Ok(_))));
+    assert_matches!(change(&mut drivers, leader, Change::AddVoter(voter)), Some(Ok(_)));
     let votes =
         |drivers: &Drivers| drivers.node(leader).driver.core().configuration().is_some_and(|all| all.is_voter(replica));
     assert!(drivers.run(5 * SECOND, votes));
@@ -152,7 +154,7 @@ fn a_removed_node_says_so_beside_its_other_advice() {
     // Without further digests, no majority comes to agree.
     (1..=3).for_each(|node| drivers.node_mut(node).next_work = drivers.now + 60 * SECOND);
 
-    assert!(matches!(change(&mut drivers, leader, Change::Remove(leader)), Some(Ok(_))));
+    assert_matches!(change(&mut drivers, leader, Change::Remove(leader)), Some(Ok(_)));
     assert!(drivers.run(5 * SECOND, |drivers| kinds(drivers, leader).contains(&AdviceKind::Removed)));
     let text = advice(&drivers, leader);
     assert!(text.starts_with("this node was removed") && text.contains(DIFFER), "{text}");

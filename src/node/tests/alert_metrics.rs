@@ -1,5 +1,6 @@
 //! Metrics for alerts: failures and wrong clocks.
 
+use std::assert_matches;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
 
@@ -66,7 +67,7 @@ fn the_metrics_of_a_removed_member_end_on_all_others() {
         let shown = |node, peer| figures.gauge("peer_match_index", format!("{node}/{peer}"));
         assert!(shown(leader, gone) > 0.0 && shown(stays, gone) == 0.0);
         let removed = change(&mut drivers, leader, Change::Remove(gone));
-        assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
+        assert_matches!(removed, Some(Ok(_)));
         drivers.run(SECOND, |_| false);
         assert!(shown(leader, gone).is_nan() && shown(stays, gone).is_nan());
         assert!(shown(leader, stays) > 0.0 && shown(stays, leader) == 0.0);

@@ -1,5 +1,7 @@
 //! Nodes that a leader adds by itself.
 
+use std::assert_matches;
+
 use super::drivers::Drivers;
 use super::members::change;
 use super::watching::drain;
@@ -109,7 +111,7 @@ fn a_removed_node_is_not_added_and_reported_once() {
     assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, leader, who)));
 
     let through = change(&mut drivers, leader, Change::Remove(node));
-    assert!(matches!(through, Some(Ok(_))), "{through:?}");
+    assert_matches!(through, Some(Ok(_)));
     let mut events = drivers.node(leader).context.events.listen();
     drivers.run(20 * SECOND, |_| false);
     assert_eq!(told(&mut events), [], "as it was");
@@ -119,7 +121,7 @@ fn a_removed_node_is_not_added_and_reported_once() {
     assert!(committed(&drivers, leader).learners.is_empty());
     let first = told(&mut events);
     let wiped = me(&drivers, node);
-    assert!(matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped), "{first:?}");
+    assert_matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped, "{first:?}");
 
     for isolated in [true, false] {
         drivers.hub.isolate(node, isolated);

@@ -1,5 +1,7 @@
 //! Nothing leaves before the sync that it waits for: the disks of these nodes sync when told to.
 
+use std::assert_matches;
+
 use tokio::sync::oneshot;
 
 use super::drivers::{Answer, Drivers, Journal, arrival, led, with_leader};
@@ -280,7 +282,7 @@ fn uncommitted_bytes_are_limited() {
     }
 
     let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok()).inspect(|outcome| {
-        assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
+        assert_matches!(outcome, Err(ProposeError::Overloaded { .. }));
     });
     let refused = refused.count();
     let budget = limits::MAX_UNCOMMITTED / MIB;

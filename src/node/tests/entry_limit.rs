@@ -1,5 +1,7 @@
 //! A lowered `max_entry_bytes`, on each way by which an entry reaches the log.
 
+use std::assert_matches;
+
 use tokio::sync::oneshot;
 
 use super::drivers::{Drivers, Journal, with_leader};
@@ -17,10 +19,7 @@ fn limited_to(max_entry_bytes: usize) -> (Drivers, NodeId) {
 
 #[track_caller]
 fn assert_too_large(outcome: Result<usize, ProposeError>) {
-    assert!(
-        matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains("max_entry_bytes")),
-        "{outcome:?}"
-    );
+    assert_matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains("max_entry_bytes"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Changes of the members beside voters that answer heartbeats and store nothing.
 
+use std::assert_matches;
+
 use super::drivers::{Drivers, led};
 use super::fault_isolation::{led_with_small_logs, others};
 use super::members::{change, request};
@@ -14,7 +16,7 @@ fn assert_refused(drivers: &mut Drivers, leader: NodeId, mistake: Change, failed
     let configured = drivers.node(leader).driver.core().configured_at();
     let refused = change(drivers, leader, mistake);
     let cause = format!("count on node {failed} (its disk");
-    assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&cause)), "{refused:?}");
+    assert_matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&cause));
     let core = drivers.node(leader).driver.core();
     assert_eq!(core.configured_at(), configured);
 }
@@ -22,7 +24,7 @@ fn assert_refused(drivers: &mut Drivers, leader: NodeId, mistake: Change, failed
 #[track_caller]
 fn assert_made(drivers: &mut Drivers, leader: NodeId, wanted: Change) {
     let made = change(drivers, leader, wanted);
-    assert!(matches!(made, Some(Ok(_))), "{made:?}");
+    assert_matches!(made, Some(Ok(_)));
 }
 
 /// Commits entries until the log of `node` cannot make its next segment. It still holds all of them.
@@ -107,5 +109,5 @@ fn voters_that_always_lack_entries_under_load_count() {
         load(&mut drivers);
         answer.try_recv().ok()
     });
-    assert!(matches!(made, Some(Ok(_))), "{made:?}");
+    assert_matches!(made, Some(Ok(_)));
 }

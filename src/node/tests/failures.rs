@@ -1,5 +1,6 @@
 //! A failure stops the replica at once, is reported, and leaves no caller waiting.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak, mpsc};
 use std::task::{Context, Wake, Waker};
@@ -55,7 +56,7 @@ fn a_node_that_cannot_read_committed_entries_fails() {
     let large = "x".repeat(1 << 20);
     for _ in 0..20 {
         let mut answer = drivers.propose(leader, &large);
-        assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
+        assert_matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_)));
     }
 
     let other = leader % 3 + 1;
@@ -68,7 +69,7 @@ fn a_node_that_cannot_read_committed_entries_fails() {
     assert!(why.contains("cannot read committed entries"), "{why}");
 
     let mut answer = drivers.propose(leader, "the others go on");
-    assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
+    assert_matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_)));
 }
 
 #[test]
@@ -82,7 +83,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     let large = "x".repeat(1 << 20);
     for _ in 0..30 {
         let mut answer = drivers.propose(leader, &large);
-        assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
+        assert_matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_)));
     }
 
     let last = drivers.node(leader).context.published().last;
@@ -106,7 +107,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
 
     let mut late = drivers.propose(leader, "late");
     let late = outcome(&mut drivers, SECOND, &mut late);
-    assert!(matches!(late, Some(Err(ProposeError::Failed(_)))));
+    assert_matches!(late, Some(Err(ProposeError::Failed(_))));
     let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 30;
     assert!(drivers.run(10 * SECOND, caught_up), "another one leads, and can read");
 }
@@ -142,7 +143,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     drivers.run(SECOND, |_| false);
     for mut answer in answers {
         let answer = answer.try_recv();
-        assert!(matches!(answer, Ok(Ok(_))), "{answer:?}");
+        assert_matches!(answer, Ok(Ok(_)));
     }
 }
 
@@ -314,7 +315,7 @@ fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
             restoring.put = put;
         }
         let _ = applier.run(job);
-        assert!(matches!(hears.try_recv(), Ok(Err(_))));
+        assert_matches!(hears.try_recv(), Ok(Err(_)));
     }
 
     let shown = alone.shows();
@@ -626,7 +627,7 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
 
         let mut later = drivers.propose(leader, "later");
         let later = outcome(&mut drivers, SECOND, &mut later);
-        assert!(matches!(later, Some(Err(ProposeError::Failed(_)))), "{later:?}");
+        assert_matches!(later, Some(Err(ProposeError::Failed(_))));
     }
 }
 
@@ -668,7 +669,7 @@ fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
     drivers.run(5 * SECOND, |_| false);
     let waits = answers.pop().expect("two").try_recv();
-    assert!(matches!(waits, Ok(Err(ProposeError::Unknown { .. }))), "{waits:?}");
+    assert_matches!(waits, Ok(Err(ProposeError::Unknown { .. })));
 }
 
 /// One slow command does not delay the answers to the expired proposals behind it.

@@ -1,5 +1,7 @@
 //! Proposals that followers forward to the leader, over a network in memory.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -80,7 +82,7 @@ fn a_follower_forwards_a_proposal_and_returns_the_response() {
     assert_eq!(drivers.settle(&mut answer), Ok(2), "the leader forwards nothing");
     let mut answer = drivers.propose(follower, "three");
     let refused = drivers.settle(&mut answer).expect_err("it is not to be forwarded");
-    assert!(matches!(&refused, ProposeError::NotLeader(hint) if hint.node == Some(leader)), "{refused}");
+    assert_matches!(&refused, ProposeError::NotLeader(hint) if hint.node == Some(leader));
     assert_eq!(drivers.applied(leader), ["one", "two"]);
 }
 
@@ -153,7 +155,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     drivers.node_mut(leader).disk_stalls = false;
 
     let told = drivers.settle(&mut answer).expect_err("its outcome is unknown");
-    assert!(matches!(told, ProposeError::Unknown { .. }), "{told}");
+    assert_matches!(told, ProposeError::Unknown { .. });
 
     drivers.run(SECOND, |_| false);
     let now = drivers.leader_soon();
@@ -180,12 +182,12 @@ fn an_unreadable_entry_does_not_enter_the_log() {
     ] {
         let mut told = drivers.hand_in(leader, kind, payload);
         let told = drivers.settle(&mut told);
-        assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
+        assert_matches!(told, Ok(ForwardOutcome::Invalid { .. }));
     }
 
     let mut told = drivers.hand_in(leader, EntryKind::Command, sealed(b"fine"));
     let told = drivers.settle(&mut told);
-    assert!(matches!(told, Ok(ForwardOutcome::Applied { .. })), "{told:?}");
+    assert_matches!(told, Ok(ForwardOutcome::Applied { .. }));
     assert_eq!(drivers.applied(leader), ["fine"]);
 }
 
@@ -195,7 +197,7 @@ fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
     drivers.hub.isolate(leader, true);
     let mut answer = drivers.ask(follower, "lost");
     let told = drivers.settle(&mut answer).expect_err("there is no way");
-    assert!(matches!(&told, ProposeError::NotLeader(hint) if hint.node == Some(leader)), "{told}");
+    assert_matches!(&told, ProposeError::NotLeader(hint) if hint.node == Some(leader));
 }
 
 #[test]
@@ -220,7 +222,7 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     drivers.node_mut(follower).next_turn = begun + 20_000;
     let mut answer = ask(&drivers, "slow", 70_000);
     let told = drivers.settle(&mut answer);
-    assert!(matches!(told, Err(ProposeError::Unknown { .. })), "{told:?}");
+    assert_matches!(told, Err(ProposeError::Unknown { .. }));
     assert_eq!(drivers.now - begun, 70_000);
 
     (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
@@ -259,7 +261,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
     let newer = Bytes::from_static(&[0, 255]);
     let mut told = drivers.hand_in(follower, EntryKind::System, newer);
     let told = drivers.settle(&mut told);
-    assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
+    assert_matches!(told, Ok(ForwardOutcome::Invalid { .. }));
 
     drivers.run(SECOND, |_| false);
     assert_eq!(drivers.node(leader).context.published().last, last);
@@ -342,7 +344,7 @@ fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let all: Vec<_> = (0..50).chain([60]).collect();
     assert_eq!(lined.appended(), all, "{:?}", lined.outcomes);
     let invalid = &lined.outcomes[&50];
-    assert!(matches!(invalid, Err(ProposeError::Invalid(_))), "{invalid:?}");
+    assert_matches!(invalid, Err(ProposeError::Invalid(_)));
     for ticket in 51..60 {
         assert_eq!(lined.outcomes[&ticket], Err(ProposeError::Overtaking));
     }

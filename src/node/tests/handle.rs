@@ -1,5 +1,6 @@
 //! The handle without a driver: the test publishes the status, reads the inbox and answers.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -323,7 +324,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
 
     let [mut forwarded, mut queued] = [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
     let third = node.submit(NOOP, for_a_minute(true)).err();
-    assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
+    assert_matches!(third, Some(ProposeError::Overloaded { .. }));
 
     let mut named = context.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
@@ -490,7 +491,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     context.typed_view::<Router>().current().hidden = true;
     assert_eq!(node.wait_applied(6, MINUTE).await.err(), Some(WaitError::Stopped));
     let read = node.read(ReadConsistency::AtLeast(6)).await;
-    assert!(matches!(read, Err(ReadError::Failed(_))));
+    assert_matches!(read, Err(ReadError::Failed(_)));
 
     let mut all = pin!(async {
         let (leader, leads) = (node.wait_for_leader(), node.wait_until_leading());

@@ -1,6 +1,8 @@
 //! A node that was away comes back by a snapshot: nothing of the state and log that it replaces may come through
 //! afterwards.
 
+use std::assert_matches;
+
 use tokio::sync::oneshot;
 
 use super::drivers::{Drivers, led, with_leader};
@@ -59,7 +61,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
         ..MemberInfo::default()
     };
     let added = change(&mut drivers, leader, Change::AddLearner(member));
-    assert!(matches!(added, Some(Ok(_))), "{added:?}");
+    assert_matches!(added, Some(Ok(_)));
 
     for lagging in [leader % 3 + 1, learner] {
         for behind in [KEPT, KEPT + 1] {

@@ -1,5 +1,7 @@
 //! Commands above 2 MiB: the gates of feature level 4, and entries that are larger than a leader's window.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
@@ -76,7 +78,7 @@ fn outcome(drivers: &mut Drivers, node: NodeId, len: usize) -> Result<usize, Pro
 
 #[track_caller]
 fn assert_invalid(outcome: Result<usize, ProposeError>, text: &str) {
-    assert!(matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains(text)), "{outcome:?}");
+    assert_matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains(text));
 }
 
 /// The entries that the leader has sent to a node since the last call.
@@ -124,7 +126,7 @@ fn a_leader_appends_no_large_command_until_all_members_have_the_setting() {
     forward.kind = EntryKind::Command;
     let from = drivers.node(2).context.me;
     (drivers.node(1).context.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
-    assert!(matches!(drivers.settle(&mut answer), Ok(ForwardOutcome::Invalid { .. })));
+    assert_matches!(drivers.settle(&mut answer), Ok(ForwardOutcome::Invalid { .. }));
     assert_eq!(outcome(&mut drivers, 1, SHORTEST_LARGE - 1), Ok(1));
 
     restart(&mut drivers, 3, true);
@@ -146,7 +148,7 @@ fn a_rise_that_is_not_committed_lets_no_follower_forward() {
     let mut drivers = mixed();
     send_uncommitted(&drivers, 1, 2, 4);
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
-    assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::NotLeader(_)));
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn a_hold_is_named_but_a_follower_that_may_have_missed_the_rise_has_the_call_rep
     assert_invalid(outcome(&mut drivers, 1, SHORTEST_LARGE), "node 1 holds");
     // Node 2 has the leader's hello from before the hold, so it sees no obstacle.
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
-    assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::NotLeader(_)));
     drivers.node(1).context.inbox.request(Request::Finalize(newest));
     assert!(drivers.run(SECOND, |drivers| level(drivers, 2) == 4));
 }
@@ -233,7 +235,7 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
     }
 
     let unseen = change(&mut drivers, leader, Change::AddLearner(blank(9)));
-    assert!(matches!(unseen, Some(Err(ChangeError::Invalid(why))) if why.contains("`large_commands`")));
+    assert_matches!(unseen, Some(Err(ChangeError::Invalid(why))) if why.contains("`large_commands`"));
 }
 
 #[test]

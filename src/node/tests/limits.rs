@@ -1,5 +1,7 @@
 //! The delay of each limit, and the bytes in which a leader sends it. Other releases tell the limit from them.
 
+use std::assert_matches;
+
 use bytes::BytesMut;
 
 use crate::error::ProposeError;
@@ -42,7 +44,7 @@ fn each_limit_of_a_leader_is_forwarded_as_its_delay() {
         (late(101), 101, "6500000000000000"),
         (late(999), 999, "e703000000000000"),
     ] {
-        assert!(matches!(refusal, ProposeError::Overloaded { retry_after_ms, .. } if retry_after_ms == delay));
+        assert_matches!(refusal, ProposeError::Overloaded { retry_after_ms, .. } if retry_after_ms == delay);
         assert_eq!(forwarded(refusal.clone()), (format!("{HEAD} {bytes}"), refusal));
     }
 

@@ -1,5 +1,6 @@
 //! The lines that name a cause: a slow disk, a bad link, missing entries, or a step of the wall clock.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -253,7 +254,7 @@ fn a_node_that_is_behind_tells_missing_entries_from_a_slow_state_machine() {
             "cause=\"the state machine is slow\" ".to_owned()
         };
         let lines = take(&logged, &["this node is behind"]);
-        assert!(matches!(&lines[..], [line] if line.ends_with(&cause)), "{lines:#?}");
+        assert_matches!(&lines[..], [line] if line.ends_with(&cause), "{lines:#?}");
         drivers.set_full(&[behind], false);
     }
 }

@@ -1,5 +1,7 @@
 //! What the log says about incidents at its default level, and about the protocol at `debug`.
 
+use std::assert_matches;
+
 use tracing::level_filters::LevelFilter;
 
 use super::drivers::{Drivers, led, with_leader};
@@ -226,7 +228,7 @@ fn each_member_names_who_was_added_promoted_and_removed() {
     };
 
     for step in [Change::AddVoter(member), Change::Remove(removed)] {
-        assert!(matches!(change(&mut drivers, leader, step), Some(Ok(_))));
+        assert_matches!(change(&mut drivers, leader, step), Some(Ok(_)));
         wait(&mut drivers, 2 * SECOND);
     }
 

@@ -1,5 +1,6 @@
 //! Work that may take long is done beside the driver, which keeps sending heartbeats.
 
+use std::assert_matches;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -132,5 +133,5 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
         drivers.run(5_000, |_| false);
     }
     assert_eq!([large.try_recv(), small.try_recv()], [Ok(Ok(2)), Ok(Ok(3))]);
-    assert!(matches!(invalid.try_recv(), Ok(Err(ProposeError::Invalid(_)))));
+    assert_matches!(invalid.try_recv(), Ok(Err(ProposeError::Invalid(_))));
 }

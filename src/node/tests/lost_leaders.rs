@@ -1,5 +1,6 @@
 //! What callers are told when a leader stops, fails or loses its quorum, and when a node counts as caught up.
 
+use std::assert_matches;
 use std::fmt::Debug;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -135,7 +136,7 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     drivers.run(100 * MILLI, |_| false);
     assert_eq!(removal(), "Ok");
     let last = answers.iter_mut().map(|answer| answer.try_recv().expect("answered")).collect::<Vec<_>>().pop();
-    assert!(matches!(last, Some(Err(ProposeError::NotLeader(_)))));
+    assert_matches!(last, Some(Err(ProposeError::NotLeader(_))));
 }
 
 #[test]
@@ -341,7 +342,7 @@ async fn a_paused_leader_that_wakes_after_an_election_is_not_confirmed() {
 
     drivers.node_mut(former).next_turn = drivers.now;
     drivers.run(SECOND, |_| false);
-    assert!(matches!(read.try_recv(), Ok(Ok(_))));
+    assert_matches!(read.try_recv(), Ok(Ok(_)));
     assert_eq!(node.leader_id(), Some(successor));
     let refusal = Some(Err(LeadershipError::NotLeading(node.leader())));
     assert_eq!(at_once(confirmation), refusal);

@@ -1,5 +1,7 @@
 //! Changes of the members, as their callers see them.
 
+use std::assert_matches;
+
 use tokio::sync::oneshot;
 
 use super::advice::kinds;
@@ -42,7 +44,7 @@ pub(super) fn change(drivers: &mut Drivers, at: NodeId, change: Change) -> Optio
 fn removing_the_leader_succeeds() {
     let (mut drivers, leader) = led();
     let through = change(&mut drivers, leader, Change::Remove(leader));
-    assert!(matches!(through, Some(Ok(_))), "{through:?}");
+    assert_matches!(through, Some(Ok(_)));
     let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
     assert!(drivers.run(SECOND, another));
     let (_, committed) = drivers.node(leader).context.published().committed.clone().expect("one");
@@ -137,7 +139,7 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
     let (_, current) = drivers.node(leader).context.published().committed.clone().expect("one");
     let preferred = MemberInfo { priority: 5, ..current.member(wanted).expect("a member").clone() };
     let through = change(&mut drivers, leader, Change::Update(preferred));
-    assert!(matches!(through, Some(Ok(_))), "{through:?}");
+    assert_matches!(through, Some(Ok(_)));
 
     let leads = |drivers: &Drivers| drivers.leader() == Some(wanted);
     assert!(!drivers.run(SECOND, leads), "not before it has been fit for a while");
@@ -164,7 +166,7 @@ pub(super) fn update(drivers: &mut Drivers, leader: NodeId, member: NodeId, edit
     let mut new = entry(drivers, leader, member);
     edit(&mut new);
     let through = change(drivers, leader, Change::Update(new));
-    assert!(matches!(through, Some(Ok(_))), "{through:?}");
+    assert_matches!(through, Some(Ok(_)));
 }
 
 /// Three nodes, their leader, and a member that was started after it got another address in the configuration than it
@@ -260,7 +262,7 @@ fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
             ..entry(&drivers, leader, leader)
         };
         let added = change(&mut drivers, leader, Change::AddLearner(member));
-        assert!(matches!(added, Some(Ok(_))), "{added:?}");
+        assert_matches!(added, Some(Ok(_)));
         drivers.run(SECOND, |_| false);
 
         find_moved(&drivers, joiner);
@@ -322,7 +324,7 @@ fn advice_disappears_once_followed() {
     };
     let replace = Change::Replace { old: wiped, new };
     let through = change(&mut drivers, leader, replace);
-    assert!(matches!(through, Some(Ok(_))), "{through:?}");
+    assert_matches!(through, Some(Ok(_)));
 
     let votes = |drivers: &Drivers| {
         let committed = drivers.node(wiped).context.published().committed.clone();
@@ -405,11 +407,11 @@ fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
         drivers.crash(lost, Crash::Kill);
         let refused = change(&mut drivers, leader, mistake);
         let name = format!("node {lost}");
-        assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)), "{case}: {refused:?}");
+        assert_matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name), "{case}: {refused:?}");
         assert_eq!(drivers.node(leader).driver.core().last(), last);
 
         let removed = change(&mut drivers, leader, Change::Remove(lost));
-        assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
+        assert_matches!(removed, Some(Ok(_)));
     }
 }
 
@@ -422,7 +424,7 @@ fn a_change_right_after_an_election_waits_for_the_voter_that_it_needs() {
     let leads = |drivers: &Drivers| drivers.node(next).context.leading.borrow().is_some();
     assert!(drivers.run(SECOND / 4, leads));
     let removed = change(&mut drivers, next, Change::Remove(first));
-    assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
+    assert_matches!(removed, Some(Ok(_)));
 }
 
 #[test]

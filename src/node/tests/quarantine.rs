@@ -1,5 +1,7 @@
 //! A command that no state machine can apply, and how the cluster gets past it.
 
+use std::assert_matches;
+
 use super::drivers::{Answer, Drivers, led, with_leader};
 use super::members::change;
 use crate::core::Change;
@@ -24,7 +26,7 @@ fn outcome(drivers: &mut Drivers, answer: &mut Answer) -> Option<Outcome> {
 pub(super) fn commit(drivers: &mut Drivers, leader: NodeId, command: &str) {
     let mut answer = drivers.propose(leader, command);
     let outcome = outcome(drivers, &mut answer);
-    assert!(matches!(outcome, Some(Ok(_))), "{outcome:?}");
+    assert_matches!(outcome, Some(Ok(_)));
 }
 
 pub(super) fn failure(drivers: &Drivers, node: NodeId) -> Option<String> {
@@ -90,9 +92,9 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     let (mut drivers, leader) = with_leader(drivers);
     let mut refused = drivers.propose(leader, "b");
     let refused = outcome(&mut drivers, &mut refused);
-    assert!(matches!(refused, Some(Err(ProposeError::Failed(_)))));
+    assert_matches!(refused, Some(Err(ProposeError::Failed(_))));
     let other = change(&mut drivers, leader, Change::Skip(index - 1));
-    assert!(matches!(other, Some(Err(ChangeError::Invalid(_)))), "{other:?}");
+    assert_matches!(other, Some(Err(ChangeError::Invalid(_))));
     let member = change(&mut drivers, leader, Change::Demote(leader));
     assert_eq!(member, Some(Err(ChangeError::Stopped)));
 
@@ -144,7 +146,7 @@ fn an_entry_that_a_majority_can_apply_is_not_skipped() {
     commit(&mut drivers, leader, "a");
     let index = drivers.node(leader).applied().id.index;
     let refused = change(&mut drivers, leader, Change::Skip(index));
-    assert!(matches!(refused, Some(Err(ChangeError::Invalid(_)))), "{refused:?}");
+    assert_matches!(refused, Some(Err(ChangeError::Invalid(_))));
     commit(&mut drivers, leader, "b");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }

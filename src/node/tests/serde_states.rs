@@ -1,5 +1,6 @@
 //! The checks of a serde state, and the digests and fingerprints that are taken when writes pause.
 
+use std::assert_matches;
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 
@@ -256,7 +257,7 @@ fn a_replica_is_not_judged_by_members_that_have_changed_since_its_fingerprint() 
         let request = Request::Change { expected: None, changes: vec![change], reply };
         drivers.node(leader).context.inbox.request(request);
         drivers.run(SECOND / 2, |_| false);
-        assert!(matches!(done.try_recv(), Ok(Ok(_))));
+        assert_matches!(done.try_recv(), Ok(Ok(_)));
     }
     (0..5).for_each(|count| drivers.commit_command(Command::Tags(count + 1)));
     assert_eq!(drivers.stopped(), [0; 0]);

@@ -1,5 +1,6 @@
 //! Commands in sessions, through drivers, crashes and snapshots.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -154,8 +155,8 @@ fn without_sessions_the_digest_is_that_of_the_state_machine() {
     let session = one.open();
     assert_ne!(one.state.digest(), one.state.machine.digest());
     let close = SystemEntry::CloseSession(session).encode();
-    assert!(matches!(one.apply(EntryKind::System, close.clone()), Ok(Ok(None))));
-    assert!(matches!(one.apply(EntryKind::System, close), Ok(Err(_))));
+    assert_matches!(one.apply(EntryKind::System, close.clone()), Ok(Ok(None)));
+    assert_matches!(one.apply(EntryKind::System, close), Ok(Err(_)));
     assert_eq!(one.state.digest(), one.state.machine.digest());
     assert_eq!(one.state.sessions.encode(), Vec::<u8>::new());
 }
@@ -171,13 +172,13 @@ fn a_session_that_is_kept_is_the_same_on_every_replica() {
     for _ in 0..4 {
         kept.time_us += half;
         let told = kept.apply(EntryKind::System, keep.clone());
-        assert!(matches!(told, Ok(Ok(None))));
+        assert_matches!(told, Ok(Ok(None)));
     }
 
     quiet.time_us += 2 * half;
     let told = quiet.apply(EntryKind::System, keep);
     let expired = ProposeError::Session(SessionRefusal::Expired);
-    assert!(matches!(told, Ok(Err(why)) if why == expired));
+    assert_matches!(told, Ok(Err(why)) if why == expired);
 
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
     assert!(kept.command(at(session, 1), &service).is_some());

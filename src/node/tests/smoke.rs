@@ -1,5 +1,7 @@
 //! Three drivers, cores and logs found a cluster, replicate, lose a leader and agree again.
 
+use std::assert_matches;
+
 use super::drivers::{Answer, Drivers};
 use crate::config::limits;
 use crate::error::ProposeError;
@@ -109,7 +111,7 @@ fn a_wiped_directory_neither_votes_nor_counts() {
     drivers.nodes[third as usize - 1] = None;
     let mut answer = drivers.propose(leader, "b");
     drivers.run(3 * SECOND, |_| false);
-    assert!(matches!(answered(&mut answer), Some(Err(ProposeError::Unknown { .. }))));
+    assert_matches!(answered(&mut answer), Some(Err(ProposeError::Unknown { .. })));
     assert_eq!(drivers.leader(), None, "no candidate wins with a vote that does not count");
     assert!(drivers.applied(wiped).is_empty());
 
@@ -127,7 +129,7 @@ fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
         outcome = outcome.take().or_else(|| answered(&mut answer));
         outcome.is_some()
     });
-    assert!(matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. }))), "{outcome:?}");
+    assert_matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. })));
     drivers.run(SECOND, |_| false);
     let failure = drivers.node(1).context.published().failure.clone().expect("a failure");
     assert!(failure.contains("entry 4") && failure.contains("told to"), "{failure}");
@@ -145,6 +147,6 @@ fn more_small_entries_than_fit_a_frame_go_in_several() {
     let applied = |drivers: &Drivers| (1..=3).all(|node| drivers.applied(node).len() == count + 1);
     assert!(drivers.run(5 * SECOND, applied), "every node has them");
     for mut answer in answers {
-        assert!(matches!(answered(&mut answer), Some(Ok(_))));
+        assert_matches!(answered(&mut answer), Some(Ok(_)));
     }
 }

@@ -1,5 +1,7 @@
 //! When snapshots are taken, what the log keeps, and how transfers go.
 
+use std::assert_matches;
+
 use super::drivers::{Drivers, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
@@ -206,7 +208,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
         drivers.run(2 * SECOND + 200 * MILLI, |_| false);
         let failed = |event: &NodeEvent| matches!(event, NodeEvent::SnapshotFailed { .. });
         let heard = drain(&mut events);
-        assert!(matches!(heard[0], NodeEvent::AdviceChanged { kind: AdviceKind::SnapshotFails, text: Some(_) }));
+        assert_matches!(heard[0], NodeEvent::AdviceChanged { kind: AdviceKind::SnapshotFails, text: Some(_) });
         assert!(heard.len() == 4 && heard[1..].iter().all(failed), "{heard:?}");
 
         drivers.node_mut(node).writing_fails = false;

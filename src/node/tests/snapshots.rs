@@ -1,5 +1,6 @@
 //! A node whose log begins behind a snapshot.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
@@ -103,7 +104,7 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
 
     let preferred = MemberInfo { priority: 1, ..configuration.incoming[0].clone() };
     let changed = change(&mut drivers, 1, Change::Update(preferred));
-    assert!(matches!(changed, Some(Ok(51..))), "{changed:?}");
+    assert_matches!(changed, Some(Ok(51..)));
     drivers.run(SECOND, |_| false);
 
     drivers.stop(1);

@@ -1,5 +1,6 @@
 //! Temporary errors of a store: the applier's retries, and what the driver does meanwhile.
 
+use std::assert_matches;
 use std::io::Read;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
@@ -245,7 +246,7 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     drivers.node(leader).context.stopped_retrying.store(true, SeqCst);
     drivers.pass(SECOND);
     let refused = change(&mut drivers, leader, Change::Skip(index));
-    assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying")), "{refused:?}");
+    assert_matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying"));
 
     drivers.node_mut(trying).next_work = 0;
     set_failing(&mut drivers, &[trying], false);

@@ -1,5 +1,6 @@
 //! Releases that know different feature levels, and the gate for commands of a newer version.
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -140,7 +141,7 @@ fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
     drivers.submit(node, proposal);
     drivers.run(SECOND, |_| false);
     let answer = answer.try_recv();
-    assert!(matches!(answer, Ok(Err(ProposeError::NotLeader(_)))), "{answer:?}");
+    assert_matches!(answer, Ok(Err(ProposeError::NotLeader(_))));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Watches, events and metrics of a node.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
@@ -111,7 +112,7 @@ fn a_transfer_event_names_the_new_leader() {
     let heard = drain(&mut events);
     assert_eq!(heard.last(), Some(&NodeEvent::HandedOver { to }), "{heard:?}");
     let heard = drain(&mut elsewhere);
-    assert!(matches!(heard[..], [NodeEvent::BecameLeader { .. }, NodeEvent::Leading { .. }]), "{heard:?}");
+    assert_matches!(heard[..], [NodeEvent::BecameLeader { .. }, NodeEvent::Leading { .. }], "{heard:?}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Names, chains and files. `quic::tests::company` has the same rules between transports.
 
+use std::assert_matches;
+
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls_pki_types::UnixTime;
 
@@ -162,7 +164,7 @@ fn no_ca_of_one_trust_can_issue_one_of_the_other() {
     let issuer = TestCa::below(Some(&root), "issuer");
     for (own, company) in [(&root, &issuer), (&issuer, &root)] {
         let apart = company.bundle().apart_from(own.bundle().cas());
-        assert!(matches!(apart, Err(CompanyError::SharedCa)));
+        assert_matches!(apart, Err(CompanyError::SharedCa));
     }
 }
 
@@ -213,7 +215,7 @@ fn no_ca_can_be_in_both_trusts() {
     let both = TestCa::new("company").pem + &certs.ca.peer_ca().cert;
     let both = CaBundle::from_pem(both.as_bytes(), None).expect("a bundle");
     let made = own.with_company_trust(both, "a.test".parse().expect("a name"));
-    assert!(matches!(made, Err(CompanyError::SharedCa)));
+    assert_matches!(made, Err(CompanyError::SharedCa));
 }
 
 #[test]

@@ -422,6 +422,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
     use std::pin::pin;
     use std::sync::mpsc::{Receiver, Sender, channel};
@@ -510,7 +511,7 @@ mod tests {
         for _ in 0..3 {
             let answers: Vec<_> = (0..FORWARDS).map(|_| push(&forwards).1).collect();
             let over = push(&forwards).1.try_recv();
-            assert!(matches!(over, Ok(Ok(ForwardOutcome::Overloaded { .. }))));
+            assert_matches!(over, Ok(Ok(ForwardOutcome::Overloaded { .. })));
 
             let mut burst = Burst::default();
             let sent = lock(&forwards.state).take(&mut burst, Instant::now());

@@ -1,5 +1,6 @@
 //! The dialer and the acceptor of node 1 against a scripted node 2, over sockets in memory and under a paused clock.
 
+use std::assert_matches;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -329,7 +330,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
                 assert_eq!(queue.push(&chunk, &[body]), SendOutcome::Sent);
                 if epoch != call.hello.epoch {
                     let reset = timeout(MOMENT, call.streams.1.received_reset()).await;
-                    assert!(matches!(reset, Ok(Ok(Some(_)))), "{reset:?}");
+                    assert_matches!(reset, Ok(Ok(Some(_))));
                     call.streams = call.connection.accept_bi().await.expect("a stream");
                 }
 

@@ -1,5 +1,7 @@
 //! What goes in comes out.
 
+use std::assert_matches;
+
 use super::harness::*;
 use crate::entry::{EntryBatch, frame_len};
 use crate::types::random::Random;
@@ -102,8 +104,8 @@ fn reads_keep_to_their_budget_and_give_at_least_one() {
 
     let none = rig.log.read(5, 4, 100).expect("nothing is asked for");
     assert_eq!((none.last, none.bytes, none.runs.len()), (4, 0, 0));
-    assert!(matches!(rig.log.read(0, 1, 1), Err(ReadError::Compacted { .. })));
-    assert!(matches!(rig.log.read(901, 901, 1), Err(ReadError::Beyond { .. })));
+    assert_matches!(rig.log.read(0, 1, 1), Err(ReadError::Compacted { .. }));
+    assert_matches!(rig.log.read(901, 901, 1), Err(ReadError::Beyond { .. }));
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
     let large = entries(4, &[8193]);
     let append = own(4, 3, &large);
     let refused = rig.try_write(vote, None, append);
-    assert!(matches!(refused, Err(WriteError::TooLarge { len: 8193, .. })));
+    assert_matches!(refused, Err(WriteError::TooLarge { len: 8193, .. }));
 
     assert_eq!(rig.read_all(), before);
     assert_ne!(rig.log.hard_state().term, 7);
@@ -198,7 +200,7 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
             let list = entries(first, &more);
             let append = own(first, 1, &list);
             let refused = rig.try_write(Some(state(9, 9)), None, append);
-            assert!(matches!(refused, Err(WriteError::NoRoom { .. })));
+            assert_matches!(refused, Err(WriteError::NoRoom { .. }));
             assert_eq!((rig.log.last(), rig.log.counters()), before);
 
             rig.settle();

@@ -1,5 +1,6 @@
 //! Entries that are not in memory: which pages are released, and how readers get them back.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::harness::{Events, IDENTITY, Rig, is_direct, open_stepped, payload, small};
@@ -51,10 +52,10 @@ fn only_the_fetch_reads_the_disk_and_its_error_reaches_the_reader() {
     let (mut rig, stepper) = cold(&disk);
     disk.fail_reads();
     rig.log.fetch(7, 1, || ());
-    assert!(matches!(rig.log.try_read(7, 1, LAST, 1), Ok(None)));
+    assert_matches!(rig.log.try_read(7, 1, LAST, 1), Ok(None));
     rig.drain(&stepper);
     let failed = rig.log.try_read(7, 1, LAST, 1);
-    assert!(matches!(failed, Err(ReadError::Io { .. })));
+    assert_matches!(failed, Err(ReadError::Io { .. }));
 }
 
 #[test]
@@ -63,7 +64,7 @@ fn a_fetch_is_void_after_a_truncation_and_is_dropped_if_unused() {
     rig.log.fetch(7, 1, || ());
     rig.replace(5, 2, &[1, 1]);
     rig.drain(&stepper);
-    assert!(matches!(rig.log.try_read(7, 1, 6, 1 << 20), Ok(None)));
+    assert_matches!(rig.log.try_read(7, 1, 6, 1 << 20), Ok(None));
     rig.log.fetch(7, 1, || ());
     rig.log.fetch(8, 1, || ());
     rig.drain(&stepper);

@@ -1,5 +1,7 @@
 //! Syncs that fail, disks that fill up, and recoveries that are cut off.
 
+use std::assert_matches;
+
 use rustix::io::Errno;
 
 use super::harness::*;
@@ -35,7 +37,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
     assert!(rig.log.poisoned().is_some());
     let syncs = disk.syncs();
     let refused = rig.try_write(None, None, Append::None);
-    assert!(matches!(refused, Err(WriteError::Poisoned(_))));
+    assert_matches!(refused, Err(WriteError::Poisoned(_)));
     rig.log.pump();
     assert_eq!(disk.syncs(), syncs, "a failed sync is never tried again");
 
@@ -333,7 +335,7 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
     let disk = MemoryDisk::from_image(&image);
     disk.set_quota(Some(1));
     let refused = try_open(&disk, small()).err().expect("refused");
-    assert!(matches!(refused, OpenError::Io { .. }), "{refused}");
+    assert_matches!(refused, OpenError::Io { .. });
 
     disk.set_quota(None);
     assert_eq!(open(&disk).read_all(), before);

@@ -1,5 +1,6 @@
 //! The front of the log: compaction, recycling, snapshots.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::harness::*;
@@ -26,7 +27,7 @@ fn compaction_frees_whole_segments_and_they_are_used_again() {
 
     rig.compact(1, 70);
     assert_eq!((rig.log.first_index(), rig.log.snapshot()), (71, LogId::new(1, 70)));
-    assert!(matches!(rig.log.read(70, 70, 1), Err(ReadError::Compacted { first: 71, .. })));
+    assert_matches!(rig.log.read(70, 70, 1), Err(ReadError::Compacted { first: 71, .. }));
     assert_eq!(rig.read_all(), all[70..]);
     assert_eq!(rig.log.term(70), Some(1));
     assert_eq!(rig.log.term(69), None);

@@ -1,6 +1,8 @@
 //! The bytes of format version 1. If one of these fails, the format has changed: a new version is
 //! needed, and the old one must still be read.
 
+use std::assert_matches;
+
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::types::{ClusterId, HardState, Incarnation, LogId, ReplicaId};
@@ -42,13 +44,13 @@ fn meta_slot() {
     assert_eq!(at::<32>(&bytes, 208), [14; 32]);
     assert_eq!(at::<4>(&bytes, 8), crc32fast::hash(&bytes[12..256]).to_le_bytes());
     assert!(bytes[256..].iter().all(|&byte| byte == 0));
-    assert!(matches!(MetaSlot::parse(&bytes), Record::Valid(_)));
+    assert_matches!(MetaSlot::parse(&bytes), Record::Valid(_));
 
     let mut newer = bytes;
     newer[12] = 2;
     let crc = crc32fast::hash(&newer[12..256]).to_le_bytes();
     newer[8..12].copy_from_slice(&crc);
-    assert!(matches!(MetaSlot::parse(&newer), Record::Newer(2)));
+    assert_matches!(MetaSlot::parse(&newer), Record::Newer(2));
 }
 
 #[test]

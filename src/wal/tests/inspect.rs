@@ -1,5 +1,6 @@
 //! The dump shows what is there, goes on behind damage, and never panics.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 
 use super::harness::*;
@@ -132,7 +133,7 @@ fn a_range_and_an_early_end_are_kept_to() {
     assert_eq!(calls, 1);
 
     let nothing = inspect(&MemoryDisk::new(), 0..=9, &mut |_| ControlFlow::Continue(()));
-    assert!(matches!(nothing, Err(OpenError::NoLog { .. })));
+    assert_matches!(nothing, Err(OpenError::NoLog { .. }));
 }
 
 #[test]

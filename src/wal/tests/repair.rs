@@ -1,6 +1,8 @@
 //! Repair of a damaged log: what is kept, what is set aside, and that no crash on the way makes a
 //! log that opens as if nothing had been lost.
 
+use std::assert_matches;
+
 use super::harness::*;
 use crate::types::{Entry, LogId};
 use crate::wal::{Crash, MemoryDisk, OpenError, RepairError, WriteError, plan_repair, repair, verify};
@@ -71,7 +73,7 @@ fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
     for (what, damaged) in damages(&good) {
         let disk = rebooted(&damaged);
         let refused = try_open(&disk, tiny()).err().expect("refused");
-        assert!(matches!(refused, OpenError::Corrupt(_)), "{what}: {refused}");
+        assert_matches!(refused, OpenError::Corrupt(_), "{what}: {refused}");
 
         let before = disk.image();
         let plan = plan_repair(&disk).expect(what);
@@ -131,7 +133,7 @@ fn no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
                     flagged += 1;
                 }
                 Err(error) => {
-                    assert!(matches!(error, OpenError::Corrupt(_)), "{}: {error}", at());
+                    assert_matches!(error, OpenError::Corrupt(_), "{}: {error}", at());
                     assert!(!done, "{}", at());
                     let plan = plan_repair(&disk).expect("again");
                     repair(&disk, &plan, "two").expect("the second time");
@@ -153,7 +155,7 @@ fn no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
 fn only_a_damaged_log_with_its_meta_is_repaired() {
     let (good, _) = image();
     let whole = plan_repair(&rebooted(&good)).expect_err("whole");
-    assert!(matches!(whole, RepairError::NotNeeded(_)), "{whole}");
+    assert_matches!(whole, RepairError::NotNeeded(_));
 
     let (_, damaged) = damages(&good).swap_remove(0);
     let mut headless = damaged.clone();
@@ -167,7 +169,7 @@ fn only_a_damaged_log_with_its_meta_is_repaired() {
     plan.kept.index -= 1;
     let before = disk.image();
     let refused = repair(&disk, &plan, "now").expect_err("not as planned");
-    assert!(matches!(refused, RepairError::Changed(_)), "{refused}");
+    assert_matches!(refused, RepairError::Changed(_));
     assert_eq!(disk.image(), before);
 
     // What cannot be read is not damage.
@@ -190,7 +192,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     let floor = LogId::new(4, 112);
     rig.next += 1;
     let early = rig.log.end_repair(rig.next, 1).expect_err("no floor yet");
-    assert!(matches!(early, WriteError::Repair(_)), "{early}");
+    assert_matches!(early, WriteError::Repair(_));
     rig.log.set_repair_floor(rig.next, 1, floor).expect("taken");
     assert_eq!(rig.settle(), rig.next);
     drop(rig);

@@ -1,5 +1,6 @@
 //! Units of writing: the space that they take, and logs that move to a machine with another one.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 
 use super::harness::*;
@@ -151,7 +152,7 @@ fn batches_of_any_unit_are_found_in_a_segment_without_a_header() {
         disk.set_unit(read);
 
         let refused = try_open(&disk, options()).err().expect("refused");
-        assert!(matches!(refused, OpenError::Corrupt(_)), "{refused}");
+        assert_matches!(refused, OpenError::Corrupt(_));
         let plan = plan_repair(&disk).expect("a plan");
         assert_eq!((plan.lost(), plan.readable.0), (Some((1, 7)), 7));
         assert_eq!(plan.set_aside, [name]);

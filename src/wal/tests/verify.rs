@@ -1,5 +1,6 @@
 //! `verify` says what opening would do, and changes nothing.
 
+use std::assert_matches;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -62,7 +63,7 @@ fn a_clean_log_and_an_unclean_one_are_told_apart() {
     let (torn_bytes, torn) = (0, None);
     assert_eq!(unclean.end, LogEnd::Unclean { torn_bytes, torn });
     let empty = verify(&MemoryDisk::new(), false).expect_err("nothing there");
-    assert!(matches!(empty, OpenError::NoLog { .. }), "{empty}");
+    assert_matches!(empty, OpenError::NoLog { .. });
 }
 
 #[test]
@@ -163,7 +164,7 @@ fn all_frames_are_counted_after_a_truncation() {
 fn a_log_that_was_never_completely_created_is_none() {
     let image = Image::from([("META".to_owned(), vec![0; 100])]);
     let said = verify(&MemoryDisk::from_image(&image), false).expect_err("no log");
-    assert!(matches!(said, OpenError::NoLog { .. }), "{said}");
+    assert_matches!(said, OpenError::NoLog { .. });
     assert!(!same_as_opening(&image, "META alone"));
 }
 
@@ -229,7 +230,7 @@ fn a_read_that_fails_is_reported_and_not_tried_again() {
     let disk = MemoryDisk::from_image(&image(4, true));
     disk.fail_read(0);
     let said = verify(&disk, false).expect_err("unreadable");
-    assert!(matches!(said, OpenError::Io { .. }), "{said}");
+    assert_matches!(said, OpenError::Io { .. });
 }
 
 #[test]

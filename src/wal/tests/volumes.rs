@@ -1,5 +1,6 @@
 //! Volumes that need room to overwrite a file, and volumes that are attached again without a reboot.
 
+use std::assert_matches;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -193,11 +194,11 @@ fn entries_on(disk: &MemoryDisk, sequence: Option<u64>) -> Option<usize> {
     match open_on(&volume) {
         Ok(rig) => {
             let end = verified.expect("it would open").end;
-            assert!(matches!(end, LogEnd::Unclean { torn: Some(_), .. }));
+            assert_matches!(end, LogEnd::Unclean { torn: Some(_), .. });
             Some(rig.read_all().len())
         }
         Err(OpenError::Corrupt(_)) => {
-            assert!(matches!(verified, Err(OpenError::Corrupt(_))));
+            assert_matches!(verified, Err(OpenError::Corrupt(_)));
             None
         }
         Err(error) => panic!("{error}"),

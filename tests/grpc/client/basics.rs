@@ -1,5 +1,6 @@
 //! The Rust client against one node: batches, sessions, refusals and deadlines.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
@@ -64,7 +65,7 @@ async fn a_command_in_an_expired_session_is_not_applied() {
     let mut router = one.router(ClientRole::Writer).await;
     router.close_session(close).await.expect("closed");
     let over = session.propose(sidecar("a")).await.expect_err("over");
-    assert!(matches!(over, ClientError::SessionOver { .. }), "{over}");
+    assert_matches!(over, ClientError::SessionOver { .. });
     assert_eq!(over.certainty(), Certainty::NotApplied);
     assert!(one.node.state().await.sidecars.is_empty());
     session.close().await.expect("it is");
@@ -116,7 +117,7 @@ async fn calls_end_at_their_deadline_without_a_server() {
     );
     for late in [propose.map(drop), open.map(drop), read.map(drop)] {
         let late = late.expect_err("no answer");
-        assert!(matches!(late, ClientError::Deadline { .. }), "{late}");
+        assert_matches!(late, ClientError::Deadline { .. });
         assert_eq!(late.certainty(), Certainty::NotApplied);
     }
     let took = begun.elapsed();

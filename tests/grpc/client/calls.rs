@@ -1,5 +1,6 @@
 //! The Rust client against scripted nodes: what its requests say, and what it does after each kind of answer.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -100,7 +101,7 @@ async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
                     answer_batch(call, outcomes);
                 }
             });
-            assert!(matches!(batch.as_deref(), Ok([Ok(_), Ok(_)])), "{batch:?}");
+            assert_matches!(batch.as_deref(), Ok([Ok(_), Ok(_)]), "{batch:?}");
             nodes.assert_quiet(ms(300)).await;
         }
         let (sent, ()) = join!(first.send(), async {

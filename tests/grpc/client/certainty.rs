@@ -1,5 +1,6 @@
 //! What the client concludes from an answer that covers only a part of what it has sent.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
@@ -100,7 +101,7 @@ async fn the_refusal_of_a_proxys_request_for_its_error_page_says_nothing_of_a_co
     let (result, ()) = join!(client.propose_bytes([1]), async {
         nodes.call("Submit").await.fail(error_page());
     });
-    assert!(matches!(result, Err(ClientError::Unknown { .. })), "{result:?}");
+    assert_matches!(result, Err(ClientError::Unknown { .. }));
     let (result, ()) = join!(client.propose_bytes([1]), async {
         let applied = MachineProposeResponse::default();
         nodes.call("Submit").await.send(&applied);
@@ -124,7 +125,7 @@ async fn a_stream_that_ends_without_the_word_of_its_node_leaves_its_commands_unk
             }
             nodes.assert_quiet(Duration::from_secs(1)).await;
         });
-        assert!(matches!(result, Err(ClientError::Unknown { .. })), "{result:?}");
+        assert_matches!(result, Err(ClientError::Unknown { .. }));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The Rust client's calls on one connection: under a limit for concurrent calls, after a GOAWAY,
 //! and when a stream is cut.
 
+use std::assert_matches;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
@@ -119,7 +120,7 @@ impl Proxied {
     async fn assert_unknown(&mut self, commands: Commands) {
         self.node.assert_quiet(10 * MOMENT).await;
         for ended in commands.join_all().await {
-            assert!(matches!(ended, Err(ClientError::Unknown { .. })), "{ended:?}");
+            assert_matches!(ended, Err(ClientError::Unknown { .. }));
         }
     }
 
@@ -319,7 +320,7 @@ async fn a_goaway_does_not_make_at_leader_run_its_function_again() {
     proxied.go_away().await;
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let error = proxied.client.at_leader(ask).await.expect_err("not sent");
-    assert!(matches!(error, ClientError::Refused(_)), "{error}");
+    assert_matches!(error, ClientError::Refused(_));
     assert_eq!(error.certainty(), Certainty::Unknown);
 }
 
@@ -411,7 +412,7 @@ async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
         let _call = proxied.node.call("Submit").await;
         proxied.empty_page(3, page).await;
         let error = command.join_all().await.remove(0).expect_err("failed");
-        assert!(matches!(&error, ClientError::Refused(status) if status.code() == code), "{error}");
+        assert_matches!(&error, ClientError::Refused(status) if status.code() == code);
         assert_eq!(error.certainty(), Certainty::Unknown);
     }
 }
@@ -592,6 +593,6 @@ async fn at_leader_ends_as_not_applied_if_it_could_not_connect_at_all() {
     proxied.node.assert_quiet(MOMENT).await;
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let error = proxied.client.at_leader(ask).await.expect_err("not sent");
-    assert!(matches!(error, ClientError::Refused(_)), "{error}");
+    assert_matches!(error, ClientError::Refused(_));
     assert_eq!(error.certainty(), Certainty::NotApplied);
 }

@@ -1,5 +1,6 @@
 //! Load of the Rust client: its limit of pending commands, and reads balanced over all nodes.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -97,7 +98,7 @@ async fn a_command_that_was_never_sent_is_reported_as_not_applied() {
     });
     for late in calls.collect::<Vec<_>>() {
         let late = late.await.expect("joined").expect_err("no answer");
-        assert!(matches!(late, ClientError::Deadline { .. }), "{late}");
+        assert_matches!(late, ClientError::Deadline { .. });
         assert_eq!(late.certainty(), Certainty::NotApplied);
     }
     // All wait at the same time, not one after the other.

@@ -1,5 +1,6 @@
 //! A client that follows the members of its cluster.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -335,7 +336,7 @@ async fn a_client_with_a_certificate_does_not_even_poll_a_plain_endpoint() {
     tokio::select! {
         _ = plain.accept() => panic!("the client has left TLS"),
         read = client.summary(Local) => {
-            assert!(matches!(read, Err(ClientError::Deadline { .. })), "{read:?}");
+            assert_matches!(read, Err(ClientError::Deadline { .. }));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Calls of the Rust client against scripted nodes: what it keeps and forgets from one attempt to the next.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
@@ -341,7 +342,7 @@ async fn each_command_of_a_batch_remembers_its_own_unknown_outcomes() {
         let expected = [first, script.contains(&Step::Cut)].map(certainty);
         assert_eq!(told.collect::<Vec<_>>(), expected, "{script:?}");
         let next = node.play(&[Step::Applied], batch()).await;
-        assert!(matches!(next.as_deref(), Ok([Ok(_), Ok(_)])), "{next:?}");
+        assert_matches!(next.as_deref(), Ok([Ok(_), Ok(_)]), "{next:?}");
         assert_idle(&client);
     }
 }
@@ -384,7 +385,7 @@ async fn a_full_session_sends_nothing_and_uses_up_no_number() {
     let (number, one, batch) = in_time("the deadline", all).await;
     assert!((DEADLINE..DEADLINE * 11 / 10).contains(&begun.elapsed()));
     for late in [number.map(drop), one.map(drop), batch.map(drop)] {
-        assert!(matches!(late, Err(ClientError::Deadline { .. })), "{late:?}");
+        assert_matches!(late, Err(ClientError::Deadline { .. }));
     }
     node.nodes.assert_quiet(Duration::from_millis(10)).await;
     let (next, ()) = join!(session.number(Noop), async {

@@ -1,5 +1,6 @@
 //! Watches of the Rust client against scripted nodes: streams that break, and nodes that lack changes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::client::{Client, MachineNews, WatchFailure, WatchNews, Watcher};
@@ -140,7 +141,7 @@ async fn a_watch_fails_as_compacted_only_when_all_nodes_in_a_row_lack_its_change
                 nodes.call("Watch").await.fail(compacted(oldest));
             }
         });
-        assert!(matches!(failed, Err(WatchFailure::Compacted { oldest }) if oldest == lowest), "{failed:?}");
+        assert_matches!(failed, Err(WatchFailure::Compacted { oldest }) if oldest == lowest);
     }
     for _ in 0..2 {
         tokio::join!(news(&mut watcher), async {
@@ -285,7 +286,7 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
         nodes.call("Watch").await.cut();
         nodes.call("Watch").await.fail(unsupported());
     });
-    assert!(matches!(failed, Err(WatchFailure::Refused(_))), "{failed:?}");
+    assert_matches!(failed, Err(WatchFailure::Refused(_)));
 
     // Once a node has served it, the watcher waits while that node restarts.
     for restart_rounds in [0, 3] {
@@ -302,7 +303,7 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
         nodes.call("Watch").await.fail(unsupported());
         nodes.call("Watch").await.fail(unsupported());
     });
-    assert!(matches!(failed, Err(WatchFailure::Refused(_))), "{failed:?}");
+    assert_matches!(failed, Err(WatchFailure::Refused(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -326,7 +327,7 @@ async fn a_watch_behind_a_key_is_reset_at_the_only_node_that_can_serve_it() {
         tell(&mut again, state(8, true));
         again
     });
-    assert!(matches!(event, Ok(MachineNews::Reset { .. })), "{event:?}");
+    assert_matches!(event, Ok(MachineNews::Reset { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -347,14 +348,14 @@ async fn compaction_resets_a_machines_watch_only_if_it_began_with_the_state() {
         assert_eq!(again.read::<WatchRequest>().await.from, None);
         tell(&mut again, state(8, true));
     });
-    assert!(matches!(events[1], MachineNews::Reset { .. }), "{events:?}");
+    assert_matches!(events[1], MachineNews::Reset { .. }, "{events:?}");
     assert_eq!(watcher.resume_from(), Some(8));
 
     let mut watcher = nodes.client().watch_machine(after(3));
     let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
         nodes.call("Watch").await.fail(compacted(7));
     });
-    assert!(matches!(failed, Err(WatchFailure::Compacted { oldest: 7 })), "{failed:?}");
+    assert_matches!(failed, Err(WatchFailure::Compacted { oldest: 7 }));
 }
 
 async fn begin_watches(nodes: &mut Scripted, client: &Client, count: usize) -> Vec<(Watcher, Call)> {

@@ -1,5 +1,6 @@
 //! The conversations of Conveyor's own programs with their control plane.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
@@ -109,7 +110,7 @@ async fn sidecars_get_the_stages_that_they_can_run() {
     let assigned = event.assignment.expect("an assignment");
     assert_eq!((local(&assigned), assigned.is_local_complete), (vec!["read"], false));
     let target = &assigned.stages[1].target;
-    assert!(matches!(target, Some(Target::RemoteSidecar(to)) if to.endpoint == "b:50053"));
+    assert_matches!(target, Some(Target::RemoteSidecar(to)) if to.endpoint == "b:50053");
     // Again, as after a restart: the first answer waits only a moment for the leader.
     let second = sidecars.register_sidecar(sidecar("b", &["mask", "read"]));
     let second = second.await.expect("registered").into_inner();
@@ -121,7 +122,7 @@ async fn sidecars_get_the_stages_that_they_can_run() {
 
     // On a shared connection, heartbeats repeat what has changed.
     let answer = heartbeat(&mut sidecars, "b").await;
-    assert!(matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Assign(_)))));
+    assert_matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Assign(_))));
     assert!(!heartbeat(&mut sidecars, "unknown").await.acknowledged);
 
     let disable = DisablePipelineRequest { pipeline_id: "flow".to_owned(), drain: true };
@@ -129,7 +130,7 @@ async fn sidecars_get_the_stages_that_they_can_run() {
     let event = watched.message().await.expect("an event").expect("more");
     assert_eq!(event.event_type(), EventType::Revoked);
     let answer = heartbeat(&mut sidecars, "b").await;
-    assert!(matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Revoke(_)))));
+    assert_matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Revoke(_))));
     drop(watched);
     one.stop().await;
 }

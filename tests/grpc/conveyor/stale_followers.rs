@@ -1,5 +1,6 @@
 //! Calls at a follower whose leader falls silent, or that receives no entries.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -184,7 +185,7 @@ async fn a_revocation_told_by_a_lagging_follower_is_released_by_a_later_heartbea
     leader.propose(RouterCommand::Noop).await.expect("applied");
     let HeartbeatResponse { commands, .. } = answer().await;
     let told = commands.first().and_then(|first| first.command.as_ref());
-    assert!(matches!(told, Some(Command::Revoke(_))), "{commands:?}");
+    assert_matches!(told, Some(Command::Revoke(_)), "{commands:?}");
 
     answer().await;
     tokio::time::sleep(Duration::from_millis(600)).await;

@@ -1,5 +1,6 @@
 //! Sessions and versions for remote clients of a state machine that is not the router's.
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
@@ -59,7 +60,7 @@ fn client_of(edge: &Edge) -> Client {
 #[track_caller]
 fn assert_too_early(outcome: Result<u64, ClientError>) {
     let words = "needs version 2, and the cluster is at 1";
-    assert!(matches!(&outcome, Err(ClientError::Invalid { why, .. }) if why.contains(words)), "{outcome:?}");
+    assert_matches!(&outcome, Err(ClientError::Invalid { why, .. }) if why.contains(words));
 }
 
 #[tokio::test]
@@ -78,7 +79,7 @@ async fn a_command_of_a_session_is_applied_once_across_leaders() {
     let closed = cluster.leader().await.close_session(session.id(), Default::default()).await;
     closed.expect("closed");
     let over = session.propose(&1).await;
-    assert!(matches!(over, Err(ClientError::SessionOver { .. })), "{over:?}");
+    assert_matches!(over, Err(ClientError::SessionOver { .. }));
     session.close().await.expect("closing twice is harmless");
     assert_eq!(cluster.assert_converged_by(|state| state.0).await, 2);
     edge.shutdown().await;

@@ -1,5 +1,6 @@
 //! The client edge of a state machine that is not the router's, and the program's commands against it.
 
+use std::assert_matches;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -232,7 +233,7 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     let client = Client::new(options).expect("a client");
     assert_eq!(client.propose_to::<Highest>(&7).await.expect("applied"), 7);
     let invalid = client.propose_bytes([1, 2]).await;
-    assert!(matches!(invalid, Err(ClientError::Invalid { field, .. }) if field == "command"));
+    assert_matches!(invalid, Err(ClientError::Invalid { field, .. }) if field == "command");
 
     led.shutdown().await;
     let applied = client.propose_bytes([3]).await;
@@ -246,7 +247,7 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     let read = client.query("highest", ReadConsistency::Linearizable).await;
     assert_eq!(read.expect("read").answer, [8]);
     let unknown = client.query("lowest", ReadConsistency::Local).await;
-    assert!(matches!(unknown, Err(ClientError::Refused(it)) if it.code() == Code::NotFound));
+    assert_matches!(unknown, Err(ClientError::Refused(it)) if it.code() == Code::NotFound);
     drop(client);
     for (edge, node) in edges.into_iter().zip(nodes) {
         edge.shutdown().await;

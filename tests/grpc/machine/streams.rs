@@ -1,5 +1,6 @@
 //! Concurrent commands and queries of any state machine, which share streams.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -102,7 +103,7 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
         client.propose_once_to::<Count>(&empty),
         client.propose_bytes(vec![1; 5 << 20]),
     );
-    assert!(matches!(panicked, Err(ClientError::Refused(status)) if status.code() == Code::Internal));
+    assert_matches!(panicked, Err(ClientError::Refused(status)) if status.code() == Code::Internal);
     let Err(ClientError::Refused(unknown)) = unknown else {
         panic!("{unknown:?}");
     };
@@ -111,7 +112,7 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
     assert!(large.expect("read").answer == b"12345".repeat(LARGE / 5));
     assert_eq!(read.expect("read"), made);
     for refused in [invalid.map(drop), oversized.map(drop)] {
-        assert!(matches!(refused, Err(ClientError::Invalid { .. })), "{refused:?}");
+        assert_matches!(refused, Err(ClientError::Invalid { .. }));
     }
     let (invalid, added) = tokio::join!(client.propose_once_to::<Count>(&empty), add(&client));
     assert!(invalid.is_err());
@@ -579,7 +580,7 @@ async fn a_long_poll_without_news_keeps_its_connection() {
     for callers in [1, 1, 4, 4] {
         let polls = spawn(&client, callers, async |client| count(&client, AtLeast(1 << 40)).await);
         for poll in polls.join_all().await {
-            assert!(matches!(poll, Err(ClientError::Deadline { .. })), "{poll:?}");
+            assert_matches!(poll, Err(ClientError::Deadline { .. }));
         }
     }
     assert_eq!(proxy.connections(), connections);

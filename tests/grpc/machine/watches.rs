@@ -1,5 +1,6 @@
 //! Remote watches of state machines other than the router, in memory and on disk.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Bound;
@@ -246,7 +247,7 @@ async fn a_mirror_follows<S: StateMachine<Command = Set>>(machine: S) {
 
     let mut resumed = client.watch_machine(WatchOptions { from: WatchFrom::After(saved), ..WatchOptions::default() });
     let news = in_time("a change", resumed.next()).await;
-    assert!(matches!(&news, Ok(MachineNews::Changes(entry)) if entry.changes[0].key == "/b/2"), "{news:?}");
+    assert_matches!(&news, Ok(MachineNews::Changes(entry)) if entry.changes[0].key == "/b/2");
     edge.shutdown().await;
     node.shutdown().await;
 }
@@ -343,14 +344,14 @@ async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
         let message = in_time("a message", first.message()).await;
         message.expect("no error").and_then(|message| message.event)
     };
-    assert!(matches!(next().await, Some(Event::State(part)) if part.complete));
+    assert_matches!(next().await, Some(Event::State(part)) if part.complete);
     edge.shutdown().await;
     let mut event = next().await;
     while matches!(event, Some(Event::Progress(_))) {
         event = next().await;
     }
     let index = Some(node.applied_index());
-    assert!(matches!(&event, Some(Event::End(end)) if end.resume_from == index), "{event:?}");
+    assert_matches!(&event, Some(Event::End(end)) if end.resume_from == index);
     node.shutdown().await;
 }
 
@@ -377,7 +378,7 @@ async fn a_watcher_that_stops_reading_gives_up_its_copy_of_the_state() {
     let edge = serve_watches(&node, &dir.path().join("edge"));
     let mut mirror = Mirror::new(&client(&[&edge]), "/");
     let first = in_time("a part", mirror.watcher.next()).await;
-    assert!(matches!(first, Ok(MachineNews::State(part)) if !part.complete));
+    assert_matches!(first, Ok(MachineNews::State(part)) if !part.complete);
     let copy = Arc::downgrade(&node.applied().view);
     set(&node, "/0", None).await;
     assert!(copy.strong_count() > 0, "the watch holds the old state");

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 
 use super::*;
@@ -109,7 +110,7 @@ fn doubtful_input_gets_one_warning() {
         ("archive\n", &format!("archive\n{ORDERS}"), "lines of ---"),
     ] {
         let said = warnings(from, to);
-        assert!(matches!(&said[..], [one] if one.contains(cause)), "{said:?}");
+        assert_matches!(&said[..], [one] if one.contains(cause), "{said:?}");
     }
 }
 

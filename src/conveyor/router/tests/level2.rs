@@ -1,5 +1,6 @@
 //! The commands of feature levels 2 and 3. The scheduler's tests cover placements further.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use prost::Message;
@@ -58,7 +59,7 @@ impl Checked {
 
     fn changes(&mut self, line: &str) {
         let outcome = self.apply_line(line);
-        assert!(matches!(outcome, Outcome::Applied(_)), "{line}: {outcome:?}");
+        assert_matches!(outcome, Outcome::Applied(_), "{line}: {outcome:?}");
     }
 
     fn rejects(&mut self, line: &str) -> &'static str {

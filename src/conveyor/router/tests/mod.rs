@@ -6,6 +6,7 @@ mod level2;
 mod model;
 mod snapshots;
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::*;
@@ -160,7 +161,7 @@ fn the_size_of_a_state_is_estimated_within_five_percent() {
     let mut apply = |command| {
         context.index += 1;
         let response = machine.apply(&context, command);
-        assert!(matches!(response.outcome, Outcome::Applied(_)), "{response:?}");
+        assert_matches!(response.outcome, Outcome::Applied(_), "{response:?}");
     };
     for nth in 0..2000 {
         let id = format!("sidecar-{nth}");

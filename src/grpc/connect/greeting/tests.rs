@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::Read;
 use std::sync::Arc;
 
@@ -140,9 +141,6 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
     });
 
     let refused = connect(&endpoint, Some(&client)).await.expect_err("revoked");
-    assert!(
-        matches!(&refused, ConnectError::Certificate { why, .. } if why.contains("CertificateRevoked")),
-        "{refused}"
-    );
+    assert_matches!(&refused, ConnectError::Certificate { why, .. } if why.contains("CertificateRevoked"));
     server.join().expect("no panic");
 }

@@ -1,5 +1,7 @@
 //! Handshakes in memory between a client and an edge, with a company's certificates.
 
+use std::assert_matches;
+
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls_pki_types::ServerName;
 use tokio::net::{TcpListener, TcpStream};
@@ -326,7 +328,7 @@ async fn a_reloading_client_presents_what_was_last_usable() {
     ] {
         *lock(&files) = next;
         let (caller, _) = connect(&client, HOST, &trust).await.expect("accepted");
-        assert!(matches!(caller, Authentication::Client { role, .. } if role == expected));
+        assert_matches!(caller, Authentication::Client { role, .. } if role == expected);
     }
 }
 

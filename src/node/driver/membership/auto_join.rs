@@ -142,6 +142,8 @@ fn fate(current: &Configuration, waiting: &[(ReplicaId, LocalFacts)], who: Repli
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::core::FEATURES;
     use crate::types::Incarnation;
@@ -189,7 +191,7 @@ mod tests {
     fn a_removed_node_is_not_added_in_any_incarnation() {
         for one in [1, 2] {
             let fate = alone(life(3, one), facts("host-3:1"));
-            assert!(matches!(fate, Fate::LeftOut(why) if why.contains("was removed")));
+            assert_matches!(fate, Fate::LeftOut(why) if why.contains("was removed"));
         }
     }
 
@@ -217,7 +219,7 @@ mod tests {
             "host-2:1",
         ] {
             let fate = alone(life(4, 1), facts(wrong));
-            assert!(matches!(fate, Fate::LeftOut(why) if why.contains("`advertise`")), "{wrong}");
+            assert_matches!(fate, Fate::LeftOut(why) if why.contains("`advertise`"), "{wrong}");
         }
     }
 
@@ -226,6 +228,6 @@ mod tests {
         let mut old = facts("host-4:1");
         old.knows_level = FEATURES.1 - 1;
         let fate = alone(life(4, 1), old);
-        assert!(matches!(fate, Fate::LeftOut(why) if why.contains("feature level")));
+        assert_matches!(fate, Fate::LeftOut(why) if why.contains("feature level"));
     }
 }

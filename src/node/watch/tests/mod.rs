@@ -2,6 +2,7 @@
 
 mod stalls;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -295,7 +296,7 @@ fn the_history_is_limited_and_older_requests_are_refused() {
 
     // A watcher whose position is dropped while it searches the history.
     let mut slow = alone.watch(&[], WatchFrom::After(oldest));
-    assert!(matches!(slow.try_next(), Ok(Some(WatchEvent::Changes(_)))));
+    assert_matches!(slow.try_next(), Ok(Some(WatchEvent::Changes(_))));
     for n in 1001..=2000 {
         alone.apply([offset("s", n)]);
     }
@@ -356,7 +357,7 @@ fn after_a_snapshot_a_watcher_gets_one_reset_and_the_state() {
     assert_eq!(words(&mut watch), ["15: +/sidecars/d"]);
 
     // Changes up to the snapshot are not there; a watcher that was told them elsewhere needs none.
-    assert!(matches!(alone.try_watch(&[], WatchFrom::After(at - 1)), Err(WatchError::Compacted { oldest: 13 })));
+    assert_matches!(alone.try_watch(&[], WatchFrom::After(at - 1)), Err(WatchError::Compacted { oldest: 13 }));
     assert_eq!(words(&mut ahead), ["up to 100"]);
 }
 
@@ -462,20 +463,20 @@ fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     let watch = StateWatch::<Router>::new(Arc::clone(context), &WatchOptions::default());
     let mut watch = watch.expect("it begins");
     assert_eq!(context.feed.watchers(), 1);
-    assert!(matches!(watch.next_if_ready(), Ok(None)));
+    assert_matches!(watch.next_if_ready(), Ok(None));
 
     let begun = std::time::Instant::now();
-    assert!(matches!(watch.try_next(), Ok(None)));
+    assert_matches!(watch.try_next(), Ok(None));
     assert!(begun.elapsed() >= Duration::from_millis(50), "the first call waits");
     for _ in 0..400 {
-        assert!(matches!(watch.try_next(), Ok(None)));
+        assert_matches!(watch.try_next(), Ok(None));
     }
     assert!(begun.elapsed() < Duration::from_secs(10), "no later one does");
     assert_eq!(watch.resume_from(), None);
 
     drop(applying);
     context.typed_view::<Router>().release();
-    assert!(matches!(watch.try_next(), Ok(Some(WatchEvent::State(_)))));
+    assert_matches!(watch.try_next(), Ok(Some(WatchEvent::State(_))));
 }
 
 /// A watcher, and the index up to which it has everything, or is about to read the state.

@@ -1,5 +1,7 @@
 //! Small histories known from the literature and from failures found here.
 
+use std::assert_matches;
+
 use super::super::search::{Verdict, search};
 use super::super::{LocalReads, check};
 use super::reference::explanation;
@@ -22,7 +24,7 @@ fn good(all: &[Call]) {
 /// The search rejects it, and so does the replay of every order of the log.
 #[track_caller]
 fn bad(all: &[Call]) {
-    assert!(matches!(searched(all), Verdict::Violation(_)));
+    assert_matches!(searched(all), Verdict::Violation(_));
     assert_eq!(explanation(all), None);
     each_order(all.len(), &mut Vec::new(), &mut |order| {
         let checked = replay(&history(all), &[], order);
