@@ -63,7 +63,7 @@ pub(crate) struct Judged {
 }
 
 pub(crate) fn value_of(config: &[u8]) -> u64 {
-    let bytes = config.try_into().map_or([0; 8], |bytes: [u8; 8]| bytes);
+    let bytes = config.try_into().unwrap_or([0; 8]);
     u64::from_le_bytes(bytes)
 }
 
