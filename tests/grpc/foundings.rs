@@ -186,7 +186,9 @@ async fn a_long_poll_outlasts_a_restart_but_not_a_new_cluster_without_its_index(
         // The second time stands for another caller of the same client, after the first has started again.
         for _ in 0..2 {
             let refused = poll(&client, service, seen + 1).await;
-            assert_matches!(&refused, Err(ClientError::Refused(status)) if status.code() == Code::OutOfRange, "{service:?}: {refused:?}");
+            assert_matches!(
+                &refused, Err(ClientError::Refused(status)) if status.code() == Code::OutOfRange, "{service:?}"
+            );
             assert!(poll(&client, service, 1).await.expect("read") < seen);
             hears_news(&client, &second).await;
         }

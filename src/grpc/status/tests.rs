@@ -76,6 +76,5 @@ fn batch_items_have_the_same_details() {
         why: "is too long ".repeat(1000),
     });
     let outcome = of_item(4, failure(error, hint));
-    assert_matches!(outcome,
-        Outcome::Invalid(Invalid { item: Some(4), why, .. }) if why.len() == 1024);
+    assert_matches!(outcome, Outcome::Invalid(Invalid { item: Some(4), why, .. }) if why.len() == 1024);
 }
