@@ -10,6 +10,7 @@ use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
     Certainty, NotLeader, OutcomeUnknown, ProposeRequest, ProposeResponse, StatusRequest, StatusResponse,
 };
+use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -173,10 +174,9 @@ impl Caller {
         let give_up = Instant::now() + TIMEOUT;
         let mut seen = Vec::new();
         while Instant::now() < give_up {
-            seen.clear();
-            for endpoint in &self.endpoints {
-                seen.extend(self.status(endpoint).await);
-            }
+            // All at once, since on a busy machine the leader's next tick would come between two handshakes.
+            let statuses = join_all(self.endpoints.iter().map(|endpoint| self.status(endpoint))).await;
+            seen = statuses.into_iter().flatten().collect();
             let all = seen.len() == self.endpoints.len();
             let same = seen.windows(2).all(|two| two[0].applied_index == two[1].applied_index);
             if all && same && seen[0].applied_index >= index {
