@@ -266,15 +266,16 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
 
     let failure = plans.into_iter().find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
-    assert_eq!(failure.kind(), "state_machine_safety", "{failure}");
+    // A node that replays the flawed command together with a quorum's digest stops before the simulator compares it.
+    assert_matches!(failure.kind(), "state_machine_safety" | "divergence_detected", "{failure}");
 
     let small = shrink(&workload, &failure, by_tier(3, 60));
-    assert_eq!(small.kind(), "state_machine_safety", "{small}");
+    assert_eq!(small.kind(), failure.kind(), "{small}");
     let few = failure.plan.strikes() / 4;
     assert!(small.plan.strikes() < few, "{}", small.plan);
 
     let again = simulate_plan(workload.clone(), &small.plan).expect_err("it still fails");
-    assert_eq!(again.kind(), "state_machine_safety");
+    assert_eq!(again.kind(), failure.kind());
 }
 
 /// Three nodes without other faults than these, some heartbeats apart.

@@ -125,7 +125,7 @@ impl<W: Workload> World<W> {
         if diverged && why.contains(DIVERGED) {
             self.diverged_found += 1;
         } else if why.contains(DIVERGED) {
-            return Err(format!("divergence_detected: node {} stops although its state is correct: {why}", at.node));
+            return Err(format!("divergence_detected: node {} differs without an injected fault: {why}", at.node));
         } else if why.contains(TOO_OLD) && host.knows_level == host.limits.old_level() {
             // The node has to run the release of the other nodes.
             host.knows_level = host.limits.new_level();
