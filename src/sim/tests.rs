@@ -267,7 +267,7 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
     let failure = plans.into_iter().find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
     // A node that replays the flawed command together with a quorum's digest stops before the simulator compares it.
-    assert_matches!(failure.kind(), "state_machine_safety" | "divergence_detected", "{failure}");
+    assert_matches!(failure.kind().as_str(), "state_machine_safety" | "divergence_detected", "{failure}");
 
     let small = shrink(&workload, &failure, by_tier(3, 60));
     assert_eq!(small.kind(), failure.kind(), "{small}");

@@ -114,7 +114,8 @@ impl Service {
         let output = Command::new(BINARY).args(args.split(' ')).current_dir(&self.site.dir).output();
         let output = output.expect("the program runs");
         if !output.status.success() {
-            return Err(format!("{args}: {}{}", stderr(&output), self.site.log(node)));
+            let logs: String = self.nodes.keys().map(|node| self.site.log(*node)).collect();
+            return Err(format!("{args}: {}{logs}", stderr(&output)));
         }
         Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default())
     }
