@@ -14,7 +14,7 @@
 //! Integers are little-endian. Only the leader computes the checksum. Every other node verifies it and
 //! stores the same bytes, so damaged bytes never get a valid checksum.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -22,6 +22,9 @@ use crate::types::{Entry, EntryKind, LogId, LogIndex, MAX_TERM, Micros, Term};
 
 /// Bytes of a frame before its payload.
 pub const FRAME_HEADER: usize = 32;
+
+/// Bytes of the checksum, with which a frame begins.
+const CRC: usize = 4;
 
 /// Payloads of up to this many bytes are checksummed together with their header.
 const SHORT: usize = 128;
@@ -79,6 +82,7 @@ pub enum FrameError {
 
 impl EntryHeader {
     /// The header of an entry, checksum included.
+    #[inline]
     pub fn seal(id: LogId, kind: EntryKind, time_us: Micros, payload: &[u8]) -> Self {
         debug_assert!(id.term <= MAX_TERM);
         let mut term = [0; 6];
@@ -97,8 +101,9 @@ impl EntryHeader {
     }
 
     /// The checksum over all of this header but the checksum itself, and the payload.
+    #[inline]
     fn crc_with(&self, payload: &[u8]) -> u32 {
-        let head = &self.as_bytes()[4..];
+        let head = &self.as_bytes()[CRC..];
         if payload.len() > SHORT {
             let mut crc = crc32fast::Hasher::new();
             crc.update(head);
@@ -106,7 +111,7 @@ impl EntryHeader {
             return crc.finalize();
         }
         // One call for both, since the cost of a call dominates for small commands.
-        let mut bytes = [0; FRAME_HEADER - 4 + SHORT];
+        let mut bytes = [0; FRAME_HEADER - CRC + SHORT];
         let (of_head, rest) = bytes.split_at_mut(head.len());
         of_head.copy_from_slice(head);
         rest[..payload.len()].copy_from_slice(payload);
@@ -114,10 +119,10 @@ impl EntryHeader {
     }
 
     /// Position of the entry.
+    #[inline]
     pub fn id(&self) -> LogId {
-        let mut term = [0; 8];
-        term[..6].copy_from_slice(&self.term);
-        LogId::new(Term::from_le_bytes(term), self.index.get())
+        let [a, b, c, d, e, f] = self.term;
+        LogId::new(Term::from_le_bytes([a, b, c, d, e, f, 0, 0]), self.index.get())
     }
 
     /// Payload bytes.
@@ -167,7 +172,7 @@ pub fn verify_frame(bytes: &[u8], limit: usize) -> Result<EntryHeader, FrameErro
     if rest.len() < padded {
         return Err(FrameError::Length);
     }
-    if crc32fast::hash(&bytes[4..FRAME_HEADER + len]) != header.crc() {
+    if crc32fast::hash(&bytes[CRC..FRAME_HEADER + len]) != header.crc() {
         return Err(FrameError::Checksum { index: header.index.get() });
     }
     if rest[len..padded].iter().any(|&byte| byte != 0) || header.flags != 0 {
@@ -313,9 +318,9 @@ impl EntryBatch {
         let mut source = Chunks::new(&self.chunks);
         let mut cut = 0;
         for _ in 0..skip {
-            let header = source.header();
-            source.take(header.frame_len() - FRAME_HEADER, |_| ());
-            cut += header.frame_len();
+            let len = source.header().frame_len();
+            source.take(len, |_| ());
+            cut += len;
         }
 
         self.bytes -= cut;
@@ -395,44 +400,46 @@ fn drop_front(chunks: &mut Vec<Bytes>, mut cut: usize) {
 }
 
 /// Reads frames from chunks that may end anywhere. Callers have checked that the bytes are there.
+#[derive(Clone)]
 pub(crate) struct Chunks<'a> {
-    chunks: &'a [Bytes],
-    at: usize,
+    /// What is left of the chunk that is being read.
+    current: &'a [u8],
+    later: &'a [Bytes],
 }
 
 impl<'a> Chunks<'a> {
     pub(crate) fn new(chunks: &'a [Bytes]) -> Self {
-        Self { chunks, at: 0 }
+        Self { current: &[], later: chunks }
     }
 
     /// Calls `each` for the pieces of the next `len` bytes.
+    #[inline]
     pub(crate) fn take(&mut self, mut len: usize, mut each: impl FnMut(&[u8])) {
-        while len > 0 {
-            let Some((chunk, rest)) = self.chunks.split_first() else {
-                return;
-            };
-            let piece = (chunk.len() - self.at).min(len);
-            each(&chunk[self.at..self.at + piece]);
-            self.at += piece;
-            len -= piece;
-            if self.at == chunk.len() {
-                self.chunks = rest;
-                self.at = 0;
-            }
+        while len > self.current.len() {
+            each(self.current);
+            len -= self.current.len();
+            self.current = self.later.split_off_first().expect("the caller has checked the length");
         }
+        let (piece, rest) = self.current.split_at(len);
+        each(piece);
+        self.current = rest;
     }
 
-    pub(crate) fn header(&mut self) -> EntryHeader {
+    /// The header of the next frame. It is not taken, so that a frame within one chunk is one piece.
+    #[inline]
+    pub(crate) fn header(&self) -> EntryHeader {
+        EntryHeader::read_from_prefix(self.current).map_or_else(|_| self.split_header(), |(header, _)| header)
+    }
+
+    fn split_header(&self) -> EntryHeader {
         let mut bytes = [0; FRAME_HEADER];
-        let mut filled = 0;
-        self.take(FRAME_HEADER, |piece| {
-            bytes[filled..filled + piece.len()].copy_from_slice(piece);
-            filled += piece.len();
-        });
+        let mut unfilled = &mut bytes[..];
+        self.clone().take(FRAME_HEADER, |piece| unfilled.put_slice(piece));
         zerocopy::transmute!(bytes)
     }
 
     /// Reads and verifies one frame. The payload is returned only if it is a configuration.
+    #[inline]
     fn frame(&mut self, left: &mut usize, limit: usize) -> Result<(EntryHeader, Option<Bytes>), FrameError> {
         if *left < FRAME_HEADER {
             return Err(FrameError::Length);
@@ -442,16 +449,10 @@ impl<'a> Chunks<'a> {
         *left = left.checked_sub(header.frame_len()).ok_or(FrameError::Length)?;
 
         let len = header.payload_len();
-        let keep = header.kind == EntryKind::Configuration as u8;
-        let mut payload = BytesMut::new();
+        let payload = (header.kind == EntryKind::Configuration as u8).then(|| self.copy_payload(len));
         let mut crc = crc32fast::Hasher::new();
-        crc.update(&header.as_bytes()[4..]);
-        self.take(len, |piece| {
-            crc.update(piece);
-            if keep {
-                payload.extend_from_slice(piece);
-            }
-        });
+        self.take(CRC, |_| ());
+        self.take(FRAME_HEADER - CRC + len, |piece| crc.update(piece));
         if crc.finalize() != header.crc() {
             return Err(FrameError::Checksum { index: header.index.get() });
         }
@@ -465,7 +466,14 @@ impl<'a> Chunks<'a> {
         }
 
         header.kind()?;
-        Ok((header, keep.then(|| payload.freeze())))
+        Ok((header, payload))
+    }
+
+    /// The payload of the next frame, which is not taken.
+    fn copy_payload(&self, len: usize) -> Bytes {
+        let mut frame = BytesMut::with_capacity(FRAME_HEADER + len);
+        self.clone().take(FRAME_HEADER + len, |piece| frame.extend_from_slice(piece));
+        frame.freeze().slice(FRAME_HEADER..)
     }
 }
 

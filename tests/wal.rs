@@ -36,7 +36,7 @@ fn open(dir: &Path) -> Node {
 
 fn command(len: usize, seed: u64) -> NewEntry {
     let payload: Vec<u8> = (0..len as u64).map(|nth| (nth ^ seed) as u8).collect();
-    NewEntry { kind: EntryKind::Command, time_us: seed, payload: payload.into() }
+    NewEntry::new(EntryKind::Command, seed, payload.into())
 }
 
 fn run_on(dir: &Path, write_mode: WriteMode) {

@@ -45,8 +45,7 @@ impl Group {
             let bytes: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
             Bytes::from(bytes).slice(..size)
         };
-        let entries: Vec<_> =
-            (0..len).map(|_| NewEntry { kind: EntryKind::Command, time_us: 1, payload: payload() }).collect();
+        let entries: Vec<_> = (0..len).map(|_| NewEntry::new(EntryKind::Command, 1, payload())).collect();
         Self { size, entries }
     }
 

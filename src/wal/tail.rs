@@ -27,6 +27,7 @@ impl Tail {
         self.end - self.unit
     }
 
+    #[inline]
     fn open_fits(&self, len: usize, early_close: usize) -> bool {
         self.open.as_ref().is_some_and(|open| {
             let body = (self.at - open.body_start()) as usize;
@@ -75,9 +76,14 @@ impl<M: Medium> LogStorage<M> {
     #[inline]
     pub(super) fn reserve_frame(&mut self, len: usize) {
         let early_close = self.options.early_close_bytes;
-        if self.tail().open_fits(len, early_close) {
-            return;
+        if !self.tail().open_fits(len, early_close) {
+            self.next_batch(len);
         }
+    }
+
+    /// Continues in a new batch that has room for `len` bytes.
+    #[cold]
+    fn next_batch(&mut self, len: usize) {
         self.close_batch();
         if !self.tail().new_fits(len) {
             self.rotate();

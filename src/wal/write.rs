@@ -1,15 +1,14 @@
 //! Writes: term and vote, truncation and entries.
 
 use bytes::Bytes;
-use zerocopy::IntoBytes;
 
 use super::WriteError;
 use super::io::{Files, Medium};
 use super::log::LogStorage;
 use super::options::{OWN_ENTRIES, RESERVE};
-use crate::entry::{Chunks, EntryBatch, EntryHeader, FRAME_HEADER, frame_len};
+use crate::entry::{Chunks, EntryBatch, EntryHeader, frame_len};
 use crate::types::{
-    EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term, WriteId,
+    EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term, WriteId, run,
 };
 
 /// One write, applied in this order: hard state and genesis, which are durable before any entry is;
@@ -50,15 +49,28 @@ pub enum Append<'a> {
     Frames(&'a EntryBatch),
 }
 
-/// An entry that the leader appends.
+/// An entry that the leader appends, or a run of them.
 #[derive(Clone, Debug)]
 pub struct NewEntry {
     /// Kind of the payload.
     pub kind: EntryKind,
     /// The leader's log clock.
     pub time_us: Micros,
-    /// The payload.
+    /// The payload. A run has all of its payloads here.
     pub payload: Bytes,
+    pub(crate) count: usize,
+}
+
+impl NewEntry {
+    /// A single entry.
+    pub fn new(kind: EntryKind, time_us: Micros, payload: Bytes) -> Self {
+        Self { kind, time_us, payload, count: 1 }
+    }
+
+    #[inline]
+    fn payloads(&self) -> impl Iterator<Item = &[u8]> {
+        run::items(&self.payload, self.count)
+    }
 }
 
 impl Write<'_> {
@@ -66,12 +78,14 @@ impl Write<'_> {
     fn measure(&self) -> (usize, usize) {
         match self.append {
             Append::None => (0, 0),
-            Append::Entries { entries, .. } => entries.iter().fold((0, 0), |(sum, max), entry| {
-                let len = entry.payload.len();
-                // A cluster cannot do without its own entries, and the reserve holds them whatever the limit is.
-                let is_exempt = entry.kind != EntryKind::Command && len <= MAX_CONFIGURATION;
-                (sum + frame_len(len), if is_exempt { max } else { max.max(len) })
-            }),
+            Append::Entries { entries, .. } => {
+                let lens = entries.iter().flat_map(|entry| entry.payloads().map(|payload| (entry.kind, payload.len())));
+                lens.fold((0, 0), |(sum, max), (kind, len)| {
+                    // A cluster cannot do without its own entries, and the reserve holds them whatever the limit is.
+                    let is_exempt = kind != EntryKind::Command && len <= MAX_CONFIGURATION;
+                    (sum + frame_len(len), if is_exempt { max } else { max.max(len) })
+                })
+            }
             // The payloads were checked against the node's limit when they were received.
             Append::Frames(batch) => (batch.len(), 0),
         }
@@ -217,15 +231,17 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn append_entries(&mut self, term: Term, entries: &[NewEntry]) {
+        let mut index = self.last().index;
         for entry in entries {
-            let payload = &entry.payload[..];
-            let id = LogId::new(term, self.last().index + 1);
             let time_us = entry.time_us.max(self.last_time_us);
-            let header = EntryHeader::seal(id, entry.kind, time_us, payload);
-            self.reserve_frame(header.frame_len());
-            self.put_frame(&header, |writer, at| {
-                writer.put_frame(at, &zerocopy::transmute!(header), payload);
-            });
+            for payload in entry.payloads() {
+                index += 1;
+                let header = EntryHeader::seal(LogId::new(term, index), entry.kind, time_us, payload);
+                self.reserve_frame(header.frame_len());
+                self.put_frame(&header, |writer, at| {
+                    writer.put_frame(at, &zerocopy::transmute!(header), payload);
+                });
+            }
         }
     }
 
@@ -234,12 +250,9 @@ impl<M: Medium> LogStorage<M> {
         let mut source = Chunks::new(batch.chunks());
         for _ in 0..batch.count() {
             let header = source.header();
-            let body = header.frame_len() - FRAME_HEADER;
             self.reserve_frame(header.frame_len());
-            self.put_frame(&header, |writer, at| {
-                writer.put_bytes(at, header.as_bytes());
-                let mut at = at + FRAME_HEADER;
-                source.take(body, |piece| {
+            self.put_frame(&header, |writer, mut at| {
+                source.take(header.frame_len(), |piece| {
                     writer.put_bytes(at, piece);
                     at += piece.len();
                 });

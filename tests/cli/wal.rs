@@ -32,11 +32,7 @@ fn log(dir: &Path, then: impl FnOnce(LogStorage<MappedDir>)) {
     let mut log = LogStorage::open(medium, IDENTITY, options).expect("opens");
     for id in 1..=5 {
         let text = |nth: u64| format!("entry {} \u{1b}[31m", id * 2 - 1 + nth);
-        let entries = [0, 1].map(|nth| NewEntry {
-            kind: EntryKind::Command,
-            time_us: 1_700_000_000_000_000 + id,
-            payload: text(nth).into(),
-        });
+        let entries = [0, 1].map(|nth| NewEntry::new(EntryKind::Command, 1_700_000_000_000_000 + id, text(nth).into()));
         log.write(Write {
             id,
             now: 0,

@@ -51,7 +51,7 @@ fn payload(index: LogIndex) -> Bytes {
 
 fn append(node: &mut Node) -> WriteId {
     let index = node.log.last().index + 1;
-    let entry = NewEntry { kind: EntryKind::Command, time_us: index, payload: payload(index) };
+    let entry = NewEntry::new(EntryKind::Command, index, payload(index));
     node.append(1, &[entry])
 }
 

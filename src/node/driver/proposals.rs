@@ -21,7 +21,7 @@ use crate::node::proposal::envelope::is_large;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
-use crate::types::{Limit, LogId, LogIndex, Micros, run};
+use crate::types::{Limit, LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
@@ -201,10 +201,8 @@ impl Proposals {
             }
             index += proposal.count as u64;
             bytes += proposal.frame_len();
-            for left in (1..=proposal.count).rev() {
-                let payload = run::split_to(&mut proposal.payload, left, 1);
-                entries.push(NewEntry { kind: proposal.kind, time_us, payload });
-            }
+            let payload = std::mem::take(&mut proposal.payload);
+            entries.push(NewEntry { kind: proposal.kind, time_us, payload, count: proposal.count });
             proposal
         });
         context.pending.add(appended);

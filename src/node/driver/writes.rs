@@ -124,7 +124,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
         };
 
-        entries.push(NewEntry { kind, time_us, payload });
+        entries.push(NewEntry::new(kind, time_us, payload));
         Some(index)
     }
 

@@ -322,7 +322,7 @@ fn members(skipped: &[LogIndex]) -> Vec<u8> {
 }
 
 fn entry(kind: EntryKind, payload: Vec<u8>) -> NewEntry {
-    NewEntry { kind, time_us: 5, payload: payload.into() }
+    NewEntry::new(kind, 5, payload.into())
 }
 
 /// Entry 3 is one that no state machine can apply.

@@ -132,7 +132,7 @@ fn directory() -> Result<BTreeMap<String, Vec<u8>>, String> {
             let last = rig.log.last().index;
             let cut = (size == 40).then_some(last);
             let first = cut.unwrap_or(last + 1);
-            let entry = NewEntry { kind: EntryKind::Command, time_us: next, payload: vec![life as u8; size].into() };
+            let entry = NewEntry::new(EntryKind::Command, next, vec![life as u8; size].into());
             let write = Write {
                 id: next,
                 now: next,

@@ -447,8 +447,7 @@ fn kind_of(id: LogId) -> EntryKind {
 }
 
 fn own(new: &[(LogId, usize)]) -> Vec<NewEntry> {
-    let entry =
-        |&(id, len): &(LogId, usize)| NewEntry { kind: kind_of(id), time_us: id.index * 10, payload: payload(id, len) };
+    let entry = |&(id, len): &(LogId, usize)| NewEntry::new(kind_of(id), id.index * 10, payload(id, len));
     new.iter().map(entry).collect()
 }
 

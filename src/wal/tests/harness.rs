@@ -96,10 +96,8 @@ pub(super) fn payload(index: LogIndex, len: usize) -> Bytes {
 }
 
 pub(super) fn entries(first: LogIndex, lens: &[usize]) -> Vec<NewEntry> {
-    let entry = |(nth, &len): (usize, &usize)| NewEntry {
-        kind: EntryKind::Command,
-        time_us: (first + nth as u64) * 10,
-        payload: payload(first + nth as u64, len),
+    let entry = |(nth, &len): (usize, &usize)| {
+        NewEntry::new(EntryKind::Command, (first + nth as u64) * 10, payload(first + nth as u64, len))
     };
     lens.iter().enumerate().map(entry).collect()
 }

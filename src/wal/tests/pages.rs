@@ -54,7 +54,7 @@ impl OnFiles {
     fn append(&mut self) -> Bytes {
         self.run_until(|log| log.ready_bytes() > 2 * LEN);
         let index = self.rig.log.last().index + 1;
-        let entry = [NewEntry { kind: EntryKind::Command, time_us: 0, payload: vec![index as u8; LEN].into() }];
+        let entry = [NewEntry::new(EntryKind::Command, 0, vec![index as u8; LEN].into())];
         (self.rig.try_write(None, None, own(index, 1, &entry))).expect("written");
         self.run_until(|log| log.durable() == index);
         self.read(index)
