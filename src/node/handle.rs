@@ -44,6 +44,7 @@ use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::UNANSWERED;
 use super::proposal::envelope::{InSession, check_fits_log, encode_again};
 use super::proposal::proposer::Proposer;
+use super::proposal::short_bytes::Draft;
 use super::status::NodeStatus;
 use super::versions::needed_by;
 use crate::core::RaftRole;
@@ -437,7 +438,7 @@ impl<S> RaftNode<S> {
     where
         S: StateMachine,
     {
-        self.encode_as::<S>(session, command, None)
+        self.encode_as::<S>(session, command, None).map(Bytes::from)
     }
 
     /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine. A client's command
@@ -447,7 +448,7 @@ impl<S> RaftNode<S> {
         session: Option<InSession>,
         command: &T::Command,
         decoded_from: Option<&[u8]>,
-    ) -> Result<Bytes, CommandError> {
+    ) -> Result<Draft, CommandError> {
         self.check_level(T::feature_level(command))?;
         needed_by::<T>(command)?;
         let context = self.context();

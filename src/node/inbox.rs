@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::apply::snapshotter::SnapshotEvent;
 use super::proposal::forwarded::LeaderAnswer;
-use super::proposal::open_runs::{OpenRuns, PipelineCommand};
+use super::proposal::open_runs::{OpenRuns, Payload, PipelineCommand};
 use super::proposal::peer_reply::PeerAnswer;
 use super::proposal::pending::PendingProposal;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
@@ -178,7 +178,7 @@ impl Inbox {
 
     /// Adds a command to a run of its pipeline, if it can and fewer than `limit` commands wait here. The run has woken
     /// the driver already.
-    pub(crate) fn join_run(&self, command: &mut PipelineCommand<'_>, limit: usize) -> bool {
+    pub(crate) fn join_run(&self, command: &mut PipelineCommand<'_, impl Payload>, limit: usize) -> bool {
         let queues = &mut *self.queues();
         queues.proposed() < limit && queues.runs.join(&mut queues.proposals, command)
     }

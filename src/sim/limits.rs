@@ -62,7 +62,7 @@ impl Limits {
         command: &S::Command,
     ) -> Result<Bytes, String> {
         let payload = envelope::encode_again::<S>(session, command, None, true);
-        let payload = payload.map_err(|error| format!("the workload's command {id}: {error}"))?;
+        let payload = payload.map(Bytes::from).map_err(|error| format!("the workload's command {id}: {error}"))?;
         let is_barred = envelope::is_large(&payload) && !self.has_large_commands();
         if is_barred || payload.len() > self.log_options().max_entry_bytes {
             return Err(format!(

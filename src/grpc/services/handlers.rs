@@ -139,7 +139,7 @@ impl Handlers {
         // Bytes that cannot be decoded would stop every replica once they are in the log.
         let mut command = decode(Rules { is_from_json, ..Rules::default() })?;
         self.stamp(sent.caller, &mut command).map_err(Refusal::Denied)?;
-        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));
+        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes)).map(Into::into);
 
         // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
         let differs = |payload: &[u8]| envelope::open(payload).is_ok_and(|(_, encoded)| encoded != sent.bytes);

@@ -3,7 +3,6 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -12,7 +11,7 @@ use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::node::DefaultStateMachine;
 use crate::node::proposal::envelope::InSession;
-use crate::node::proposal::open_runs::PipelineCommand;
+use crate::node::proposal::open_runs::{Payload, PipelineCommand};
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
 use crate::node::proposal::pipeline_reply::{self, IndexedOutcome, OutcomeReceiver, OutcomeSink};
 use crate::node::proposal::proposer::Proposer;
@@ -103,7 +102,7 @@ impl<S: StateMachine> Pipeline<S> {
     /// this pipeline after a command that did not arrive. If leadership changes while earlier commands are on their
     /// way to the old leader, later ones are refused.
     pub fn submit(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
-        let payload = self.node.encode(at.session, command);
+        let payload = self.node.encode_as::<S>(at.session, command, None);
         let kind = S::command_kind(command);
         self.untyped.propose(at, kind, payload, options, None, true);
     }
@@ -113,7 +112,7 @@ impl<S: StateMachine> Pipeline<S> {
     ///
     /// If the future is dropped while it waits, the command is not submitted and gets no outcome.
     pub async fn submit_when_room(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
-        let payload = self.node.encode(at.session, command);
+        let payload = self.node.encode_as::<S>(at.session, command, None);
         let kind = S::command_kind(command);
         self.untyped.submit(at, kind, payload, options, true).await;
     }
@@ -138,7 +137,7 @@ impl UntypedPipeline {
         &self,
         at: PipelineTicket,
         kind: usize,
-        payload: Result<Bytes, CommandError>,
+        payload: Result<impl Payload, CommandError>,
         options: ProposeOptions,
         awaits_local_apply: bool,
     ) {
@@ -148,7 +147,7 @@ impl UntypedPipeline {
 
         // A loop whose commands are all refused at once must let its task see their outcomes.
         tokio::task::coop::consume_budget().await;
-        let len = payload.as_ref().map_or(0, Bytes::len);
+        let len = payload.as_ref().map_or(0, |payload| payload.len());
         let needed = len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32;
         let permits = || Arc::clone(&self.node.context().forward_permits);
         if let Ok(permit) = permits().try_acquire_many_owned(needed) {
@@ -170,14 +169,14 @@ impl UntypedPipeline {
         &self,
         at: PipelineTicket,
         kind: usize,
-        payload: Result<Bytes, CommandError>,
+        payload: Result<impl Payload, CommandError>,
         options: ProposeOptions,
         permit: Option<OwnedSemaphorePermit>,
         awaits_local_apply: bool,
     ) {
         let (payload, invalid) = match payload {
             Ok(payload) => (payload, None),
-            Err(error) => (Bytes::new(), Some(error)),
+            Err(error) => (Default::default(), Some(error)),
         };
 
         let context = self.node.context();

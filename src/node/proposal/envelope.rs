@@ -8,11 +8,9 @@
 //!          the command
 //! ```
 
-use std::cell::Cell;
-
 use bytes::Bytes;
 
-use super::short_bytes::copy_if_short;
+use super::short_bytes::Draft;
 use crate::config::limits;
 use crate::node::panics::{Panicked, guarded};
 use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
@@ -114,7 +112,7 @@ fn refusal(panic: Panicked) -> CommandError {
 /// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every
 /// replica. So is a [large](is_large) one.
 pub(crate) fn encode<S: StateMachine>(session: Option<InSession>, command: &S::Command) -> Result<Bytes, CommandError> {
-    encode_again::<S>(session, command, None, false)
+    encode_again::<S>(session, command, None, false).map(Bytes::from)
 }
 
 /// As [`encode`], for a command that may have been `decoded_from` these bytes. They need not be decoded a second time.
@@ -123,7 +121,7 @@ pub(crate) fn encode_again<S: StateMachine>(
     command: &S::Command,
     decoded_from: Option<&[u8]>,
     may_be_large: bool,
-) -> Result<Bytes, CommandError> {
+) -> Result<Draft, CommandError> {
     if S::ALWAYS_DECODES {
         return build(session, may_be_large, |payload| S::encode(command, payload));
     }
@@ -154,10 +152,11 @@ pub(crate) fn encode_again<S: StateMachine>(
 
 /// The command of `payload` under other numbers or in another session.
 pub(crate) fn reseal(session: InSession, payload: &[u8]) -> Result<Bytes, CommandError> {
-    build(Some(session), is_large(payload), |out| {
+    let copy = |out: &mut Vec<u8>| {
         out.extend_from_slice(open(payload)?.1);
         Ok(())
-    })
+    };
+    build(Some(session), is_large(payload), copy).map(Bytes::from)
 }
 
 /// Builds the payload of an entry from a command that `write` encodes.
@@ -166,16 +165,15 @@ pub(crate) fn encode_with(
     session: Option<InSession>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,
 ) -> Result<Bytes, CommandError> {
-    build(session, false, write)
+    build(session, false, write).map(Bytes::from)
 }
 
 fn build(
     session: Option<InSession>,
     may_be_large: bool,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,
-) -> Result<Bytes, CommandError> {
-    let mut payload = DRAFT.take();
-    payload.clear();
+) -> Result<Draft, CommandError> {
+    let mut payload = Draft::buffer();
     seal(session, &mut payload);
     let head = payload.len();
     write(&mut payload)?;
@@ -187,12 +185,7 @@ fn build(
         let why = format!("{len} bytes encoded; at most {limit}{cure}");
         return Err(CommandError { field: "command".to_owned(), why });
     }
-
-    let Some(exact) = copy_if_short(&payload) else {
-        return Ok(Bytes::from(payload));
-    };
-    DRAFT.set(payload);
-    Ok(exact)
+    Ok(Draft::new(payload))
 }
 
 /// What counts of a command with an encoding of `len` bytes, and its limit. Only the default limit includes the header,
@@ -220,11 +213,6 @@ pub(crate) fn check_fits_log(payload: &[u8], max_entry_bytes: usize) -> Result<(
         field: "command".to_owned(),
         why: format!("{len} bytes with its envelope; the log's `max_entry_bytes` is {max_entry_bytes}"),
     })
-}
-
-thread_local! {
-    /// Buffer in which commands are encoded.
-    static DRAFT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! How runs form: a command of a pipeline joins the pipeline's last proposal while that waits in the inbox.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,14 +20,19 @@ const LOOK_BACK: usize = 8;
 /// How far a command's deadline may be from its run's. Timers and forwarded proposals count in milliseconds too.
 const DEADLINE_TOLERANCE: Micros = 1_000;
 
+/// An encoded command: [`Bytes`], or a [`Draft`](super::short_bytes::Draft).
+pub(crate) trait Payload: Deref<Target = [u8]> + Into<Bytes> + Default {}
+
+impl<P: Deref<Target = [u8]> + Into<Bytes> + Default> Payload for P {}
+
 /// A command of a pipeline that is not in the inbox yet. [`PendingProposal`] describes the fields.
-pub(crate) struct PipelineCommand<'a> {
+pub(crate) struct PipelineCommand<'a, P = Bytes> {
     pub(crate) sink: &'a Arc<OutcomeSink>,
     /// The pipeline's stream, unless the command is unordered.
     pub(crate) stream: Option<&'a Arc<OrderedStream>>,
     pub(crate) proposer: Proposer,
     pub(crate) ticket: u64,
-    pub(crate) payload: Bytes,
+    pub(crate) payload: P,
     pub(crate) deadline: Micros,
     pub(crate) forward: bool,
     pub(crate) awaits_local_apply: bool,
@@ -34,7 +40,7 @@ pub(crate) struct PipelineCommand<'a> {
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
-impl PipelineCommand<'_> {
+impl<P: Payload> PipelineCommand<'_, P> {
     /// Makes it a run of one.
     pub(crate) fn into_proposal(self) -> PendingProposal {
         let trace = self.timer.trace();
@@ -45,7 +51,7 @@ impl PipelineCommand<'_> {
             awaits_local_apply: self.awaits_local_apply,
             position: self.stream.map(StreamPosition::next_of),
             trace,
-            ..PendingProposal::new(EntryKind::Command, self.payload, Reply::Pipeline(reply), self.deadline)
+            ..PendingProposal::new(EntryKind::Command, self.payload.into(), Reply::Pipeline(reply), self.deadline)
         }
     }
 
@@ -74,7 +80,11 @@ impl OpenRuns {
     }
 
     /// Adds a command to a run among `proposals`, if it can. That takes its permit.
-    pub(crate) fn join(&mut self, proposals: &mut [PendingProposal], command: &mut PipelineCommand<'_>) -> bool {
+    pub(crate) fn join(
+        &mut self,
+        proposals: &mut [PendingProposal],
+        command: &mut PipelineCommand<'_, impl Payload>,
+    ) -> bool {
         let Some(at) = last_of_pipeline(proposals, command) else {
             return false;
         };
@@ -115,7 +125,7 @@ impl OpenRuns {
 }
 
 /// The position of the last proposal of a command's pipeline, if the command may pass all that are behind it.
-fn last_of_pipeline(proposals: &[PendingProposal], command: &PipelineCommand<'_>) -> Option<usize> {
+fn last_of_pipeline(proposals: &[PendingProposal], command: &PipelineCommand<'_, impl Payload>) -> Option<usize> {
     for (at, proposal) in proposals.iter().enumerate().rev().take(LOOK_BACK) {
         match &proposal.reply {
             Reply::Pipeline(reply) if reply.goes_to(command.sink) => return Some(at),

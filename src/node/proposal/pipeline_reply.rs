@@ -105,6 +105,7 @@ impl PipelineReply {
     }
 
     /// Adds a command, which has a permit if the others have one.
+    #[inline]
     pub(crate) fn push(&mut self, ticket: u64, kind: usize, permit: Option<OwnedSemaphorePermit>) {
         self.commands.push_back((ticket, kind));
         if let Some((held, permit)) = self.permit.as_mut().zip(permit) {

@@ -2,6 +2,7 @@
 //! lock. One that is kept for long keeps the memory of its neighbours.
 
 use std::cell::Cell;
+use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,6 +13,8 @@ const SHARED: usize = 8 << 10;
 
 thread_local! {
     static ROOM: Cell<BytesMut> = Cell::new(BytesMut::with_capacity(SHARED));
+    /// The buffer of the last short [`Draft`].
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A copy of `bytes` in a shared allocation, if they are short.
@@ -25,4 +28,49 @@ pub(crate) fn copy_if_short(bytes: &[u8]) -> Option<Bytes> {
     let copy = room.split().freeze();
     ROOM.set(room);
     Some(copy)
+}
+
+/// An encoded command in a buffer that its thread reuses. One that joins a run is copied from here, and never becomes
+/// [`Bytes`].
+#[derive(Debug, Default)]
+pub(crate) struct Draft(Vec<u8>);
+
+impl Draft {
+    /// An empty buffer for [`new`](Self::new).
+    #[inline]
+    pub(crate) fn buffer() -> Vec<u8> {
+        SPARE.take()
+    }
+
+    #[inline]
+    pub(crate) fn new(buffer: Vec<u8>) -> Self {
+        Self(buffer)
+    }
+}
+
+impl Deref for Draft {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl From<Draft> for Bytes {
+    #[inline]
+    fn from(mut draft: Draft) -> Self {
+        copy_if_short(&draft).unwrap_or_else(|| std::mem::take(&mut draft.0).into())
+    }
+}
+
+impl Drop for Draft {
+    #[inline]
+    fn drop(&mut self) {
+        if self.len() <= SHORT {
+            self.0.clear();
+            // A future that waits with a draft may be dropped while its thread ends.
+            let _ = SPARE.try_with(|spare| spare.set(std::mem::take(&mut self.0)));
+        }
+    }
 }

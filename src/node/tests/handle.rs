@@ -198,7 +198,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     follow(&node, Some(1));
     let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
     let submit = |len, forward| {
-        let payload = Ok(vec![0; len].into());
+        let payload = Ok(bytes::Bytes::from(vec![0; len]));
         pipeline.untyped.submit(at, 0, payload, for_a_minute(forward), true)
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;

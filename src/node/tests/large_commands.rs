@@ -62,7 +62,7 @@ fn level<S: StateMachine>(drivers: &Drivers<S>, node: NodeId) -> u32 {
 }
 
 fn payload(len: usize) -> Bytes {
-    encode_again::<Journal>(None, &"x".repeat(len), None, true).expect("a command")
+    encode_again::<Journal>(None, &"x".repeat(len), None, true).expect("a command").into()
 }
 
 fn propose(drivers: &Drivers, node: NodeId, payload: Bytes) -> Answer {
