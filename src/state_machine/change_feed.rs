@@ -130,11 +130,15 @@ impl Changes {
     }
 
     /// Ends the changes of an entry. Of several changes of one record only the last is kept.
+    #[inline]
     pub fn end(&mut self) {
-        let own = self.recorded.get(self.first..).unwrap_or_default();
-        if own.len() < 2 {
-            return;
+        if self.recorded.len() > self.first + 1 {
+            self.drop_overwritten();
         }
+    }
+
+    fn drop_overwritten(&mut self) {
+        let own = &self.recorded[self.first..];
         let each = own.iter().enumerate();
         let last: BTreeMap<_, usize> = each.map(|(nth, record)| (self.identity(record), nth)).collect();
         if last.len() < own.len() {

@@ -99,7 +99,7 @@ pub(crate) struct Applier<S: StateMachine> {
     /// The first entry of the batch that a proposer may wait for.
     first_pending: Option<LogIndex>,
     /// Outcomes of the batch; sent once readers can see the state that they are about.
-    outcomes: VecDeque<(LogId, Outcome)>,
+    outcomes: VecDeque<(LogId, Outcome<S::Response>)>,
     /// A buffer for the proposals that are being answered, reused to avoid an allocation.
     answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
@@ -246,7 +246,10 @@ impl<S: StateMachine> Applier<S> {
                 while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
                     others.push(other);
                 }
-                outcomes.pop_front_if(|(id, _)| *id == at).map_or_else(|| Err(unknown(at)), |(_, outcome)| outcome)
+                match outcomes.pop_front_if(|(id, _)| *id == at) {
+                    Some((_, outcome)) => untyped(outcome),
+                    None => Err(unknown(at)),
+                }
             };
             proposal.answer_with(outcome_of, |answer| to_peers.push(answer));
         }
@@ -260,7 +263,8 @@ impl<S: StateMachine> Applier<S> {
             forwarded.stop();
         } else if forwarded.any() {
             let applied = self.context.applied_index();
-            forwarded.applied(applied, others.into_iter().chain(later));
+            let outcomes = others.into_iter().chain(later).map(|(id, outcome)| (id, untyped(outcome)));
+            forwarded.applied(applied, outcomes);
         }
     }
 
@@ -618,12 +622,14 @@ impl<S: StateMachine> Applier<S> {
 
     fn apply(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), EntryError> {
         let id = entry.id;
-        let mut apply = || current.state.apply(entry, current.time_us, &mut self.changes);
-        let outcome = if self.is_replaying { replaying(apply) } else { apply() }?;
-        if self.first_pending.is_some_and(|first| first <= id.index) {
-            self.outcomes.push_back((id, untyped(outcome)));
-        }
-        Ok(())
+        let mut apply = || {
+            let outcome = current.state.apply(entry, current.time_us, &mut self.changes)?;
+            if self.first_pending.is_some_and(|first| first <= id.index) {
+                self.outcomes.push_back((id, outcome));
+            }
+            Ok(())
+        };
+        if self.is_replaying { replaying(apply) } else { apply() }
     }
 
     /// Freezes the state before the first entry, and drops that once a snapshot is durable.

@@ -79,6 +79,7 @@ impl Slice {
 
     /// Counts an entry, and returns whether the slice is over. Reads the clock for few entries only, since that takes
     /// as long as a fast command.
+    #[inline]
     pub(crate) fn count(&mut self) -> bool {
         self.entries += 1;
         let looks = self.entries.is_power_of_two() || self.entries.is_multiple_of(32);

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 use super::replica_error::{ApplyError, EntryError, LoadError};
-use super::sessions::{SessionLimits, Sessions, Verdict};
+use super::sessions::{SessionLimits, Sessions, Upkeep, Verdict};
 use super::store_records::Progress;
 use crate::core::{READ_LEVEL, digests_conflict};
 use crate::entry::{EntryRef, FrameError};
@@ -68,6 +68,7 @@ impl<S: StateMachine> ReplicaState<S> {
     ///
     /// # Errors
     /// If this release cannot read the entry.
+    #[inline]
     pub(crate) fn apply(
         &mut self,
         entry: EntryRef<'_>,
@@ -231,6 +232,7 @@ fn system<R>(sessions: &mut Sessions, context: &ApplyContext, payload: &[u8]) ->
     Ok(if done { Ok(None) } else { Err(refusal) })
 }
 
+#[inline]
 fn command<S: StateMachine>(
     sessions: &mut Sessions,
     context: &ApplyContext,
@@ -243,8 +245,13 @@ fn command<S: StateMachine>(
         return Ok(Ok(Some(response)));
     };
 
+    let upkeep = match (S::ON_DISK, S::COMPARES_SESSIONS) {
+        (true, _) => Upkeep::Clones,
+        (false, true) => Upkeep::Digest,
+        (false, false) => Upkeep::Records,
+    };
     let mut response = None;
-    let verdict = sessions.apply(context.time_us, at, S::COMPARES_SESSIONS, || {
+    let verdict = sessions.apply(context.time_us, at, upkeep, || {
         let response = response.insert(apply(context, command)?);
         Ok::<_, EntryError>(S::encode_response(response))
     });

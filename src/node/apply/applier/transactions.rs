@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::{Applier, ApplyJob, untyped};
+use super::{Applier, ApplyJob};
 use crate::entry::{EntryRef, entries_in};
 use crate::node::apply::apply_time::{Slice, Work};
 use crate::node::apply::replica_error::{ApplyError, StoreFailure};
@@ -90,7 +90,7 @@ impl<S: StateMachine> Applier<S> {
         let changes = &mut self.changes;
         let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push_back((id, untyped(outcome)));
+                self.outcomes.push_back((id, outcome));
             }
         });
 

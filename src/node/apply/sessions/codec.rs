@@ -54,7 +54,7 @@ impl Sessions {
         out.extend_from_slice(&self.leaderless_us.to_le_bytes());
         out.extend_from_slice(&(self.open.len() as u32).to_le_bytes());
         for (session, open) in &self.open {
-            self.client(*session, open).encode(*session, &mut out);
+            self.record(*session, open).client.encode(*session, &mut out);
         }
         out
     }
@@ -96,13 +96,14 @@ impl Sessions {
         self.leaderless_us
     }
 
-    /// The changes for a store that has a record for each session of `before`. Its table is always compared.
+    /// The changes for a store that has a record for each session of `before`. It needs
+    /// [`Upkeep::Clones`](super::Upkeep::Clones).
     pub(crate) fn changes_since(&self, before: &Self) -> impl Iterator<Item = RecordChange> {
         before.open.diff(&self.open).map(|change| match change {
             DiffItem::Remove(session, _) => (*session, None),
             DiffItem::Add(session, open) | DiffItem::Update { new: (session, open), .. } => {
                 let mut record = Vec::new();
-                open.client.encode(*session, &mut record);
+                open.record.client.encode(*session, &mut record);
                 (*session, Some(record))
             }
         })

@@ -60,6 +60,17 @@ pub(crate) enum Verdict {
     Refuse(SessionRefusal),
 }
 
+/// What a table keeps up to date with each command, since its state machine needs it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Upkeep {
+    /// Only the records, since the digest is not compared.
+    Records,
+    /// Also the digest.
+    Digest,
+    /// Also the form that is cheap to clone and to compare with a clone, as a store does in each transaction.
+    Clones,
+}
+
 /// Remembers which commands of each client session were applied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
@@ -74,9 +85,11 @@ pub(crate) struct Sessions {
     current: Option<LogIndex>,
     /// The sum of the hashes of all other records, modulo 2^128.
     records: u128,
-    /// The records that commands have changed, if the digest is not compared. They replace those in `open`, whose
-    /// hashes and cheap clones only a compared table needs.
-    unhashed: HashMap<LogIndex, Client>,
+    /// Whether records were changed without [`Upkeep::Digest`], so that their hashes are out of date.
+    has_stale_hashes: bool,
+    /// The records that were changed without [`Upkeep::Clones`]. They replace those in `open`, where a look-up takes
+    /// several times as long.
+    changed: HashMap<LogIndex, Record>,
     /// Bytes of all records in a snapshot.
     bytes: u64,
 }
@@ -84,9 +97,7 @@ pub(crate) struct Sessions {
 /// A session, and what is derived from it.
 #[derive(Clone, Debug)]
 struct Open {
-    client: Arc<Client>,
-    /// This session's share of [`Sessions::records`].
-    hash: u128,
+    record: Record,
     /// The session's last use or an earlier one: a use only puts its expiry off, so it need not move the session in
     /// [`Sessions::quiet`].
     noted_us: Micros,
@@ -94,8 +105,15 @@ struct Open {
 
 impl PartialEq for Open {
     fn eq(&self, other: &Self) -> bool {
-        self.client == other.client
+        self.record.client == other.record.client
     }
+}
+
+#[derive(Clone, Debug)]
+struct Record {
+    client: Arc<Client>,
+    /// This session's share of [`Sessions::records`].
+    hash: u128,
 }
 
 /// One session.
@@ -122,17 +140,17 @@ impl Sessions {
         if self.open.is_empty() {
             return 0;
         }
-        let hash = |(session, open): (&LogIndex, &Open)| self.client(*session, open).hash(*session);
+        let hash = |(session, open): (&LogIndex, &Open)| self.record(*session, open).client.hash(*session);
         let clock = codec::hash_clock(self.leaderless_us);
-        if !self.unhashed.is_empty() {
+        if self.has_stale_hashes {
             return self.open.iter().map(hash).fold(clock, u128::wrapping_add);
         }
         let current = self.current.and_then(|id| self.open.get_key_value(&id)).map_or(0, hash);
         self.records.wrapping_add(current).wrapping_add(clock)
     }
 
-    fn client<'a>(&'a self, session: LogIndex, open: &'a Open) -> &'a Client {
-        self.unhashed.get(&session).unwrap_or(&open.client)
+    fn record<'a>(&'a self, session: LogIndex, open: &'a Open) -> &'a Record {
+        self.changed.get(&session).unwrap_or(&open.record)
     }
 
     /// A new leader's first entry came `gap` after the previous entry: there was no leader in between.
@@ -171,12 +189,12 @@ impl Sessions {
     pub(crate) fn keep(&mut self, session: LogIndex, time_us: Micros) -> bool {
         self.expire(time_us);
         let active = self.active(time_us);
-        let kept = self.change(session, true, |client| client.used_us = active);
+        let kept = self.change(session, Upkeep::Clones, |client| client.used_us = active);
         kept.is_some()
     }
 
     /// Decides about a command, which counts as a use of the session in any case. If it is to take effect, calls
-    /// `apply` and keeps the response that this returns. Records are hashed only if the table's digest `is_compared`.
+    /// `apply` and keeps the response that this returns.
     ///
     /// # Errors
     /// That of `apply`.
@@ -185,13 +203,13 @@ impl Sessions {
         &mut self,
         time_us: Micros,
         at: InSession,
-        is_compared: bool,
+        upkeep: Upkeep,
         apply: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Verdict, E> {
         self.expire(time_us);
         let active = self.active(time_us);
         let limits = self.limits;
-        let verdict = self.change(at.session, is_compared, |client| {
+        let verdict = self.change(at.session, upkeep, |client| {
             client.used_us = active;
             let verdict = client.check(at, limits.window);
             if verdict == Verdict::Apply {
@@ -207,29 +225,36 @@ impl Sessions {
 
     /// Changes a session; `None` if it does not exist.
     #[inline]
-    fn change<T>(&mut self, session: LogIndex, is_compared: bool, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
-        let client = if is_compared && !self.unhashed.contains_key(&session) {
-            if let Some(last) = self.current.take().filter(|last| *last != session)
-                && let Some(open) = self.open.get_mut(&last)
-            {
-                open.hash = open.client.hash(last);
-                self.records = self.records.wrapping_add(open.hash);
-            }
-            let open = self.open.get_mut(&session)?;
-            self.current = Some(session);
-            self.records = self.records.wrapping_sub(std::mem::take(&mut open.hash));
-            Arc::make_mut(&mut open.client)
-        } else {
-            match self.unhashed.entry(session) {
-                Entry::Occupied(client) => client.into_mut(),
-                Entry::Vacant(vacant) => vacant.insert(Client::clone(&self.open.get(&session)?.client)),
-            }
-        };
+    fn change<T>(&mut self, session: LogIndex, upkeep: Upkeep, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
+        if let Some(last) = self.current.take_if(|last| *last != session) {
+            self.add_hash(last);
+        }
 
+        let record = match self.changed.entry(session) {
+            Entry::Occupied(record) => record.into_mut(),
+            Entry::Vacant(_) if upkeep == Upkeep::Clones => &mut self.open.get_mut(&session)?.record,
+            Entry::Vacant(vacant) => vacant.insert(self.open.get(&session)?.record.clone()),
+        };
+        if upkeep == Upkeep::Records {
+            self.has_stale_hashes = true;
+        } else {
+            self.current = Some(session);
+            self.records = self.records.wrapping_sub(std::mem::take(&mut record.hash));
+        }
+
+        let client = Arc::make_mut(&mut record.client);
         self.bytes -= client.encoded_len();
         let result = change(client);
         self.bytes += client.encoded_len();
         Some(result)
+    }
+
+    /// Adds the hash of the session that was [`current`](Self::current) to the sum.
+    fn add_hash(&mut self, session: LogIndex) {
+        let record = self.changed.get_mut(&session).or_else(|| Some(&mut self.open.get_mut(&session)?.record));
+        let record = record.expect("a session that is removed stops being the current one");
+        record.hash = record.client.hash(session);
+        self.records = self.records.wrapping_add(record.hash);
     }
 
     fn expire(&mut self, time_us: Micros) {
@@ -241,7 +266,7 @@ impl Sessions {
         {
             self.quiet.remove_min();
             let open = self.open.get(&session);
-            let used_us = open.map(|open| self.client(session, open).used_us);
+            let used_us = open.map(|open| self.record(session, open).client.used_us);
             match (used_us, self.open.get_mut(&session)) {
                 (Some(used_us), Some(open)) if !is_over(used_us) => {
                     open.noted_us = used_us;
@@ -255,9 +280,9 @@ impl Sessions {
     fn remove(&mut self, session: LogIndex) {
         if let Some(open) = self.open.remove(&session) {
             self.quiet.remove(&(open.noted_us, session));
-            self.records = self.records.wrapping_sub(open.hash);
-            self.bytes -= self.client(session, &open).encoded_len();
-            self.unhashed.remove(&session);
+            let record = self.changed.remove(&session).unwrap_or(open.record);
+            self.records = self.records.wrapping_sub(record.hash);
+            self.bytes -= record.client.encoded_len();
             self.current.take_if(|current| *current == session);
         }
         if self.open.is_empty() {
@@ -268,11 +293,12 @@ impl Sessions {
 
     /// Adds a session.
     fn insert_session(&mut self, session: LogIndex, client: Client) {
-        let open = Open { hash: client.hash(session), noted_us: client.used_us, client: Arc::new(client) };
-        self.quiet.insert((open.noted_us, session));
-        self.records = self.records.wrapping_add(open.hash);
-        self.bytes += open.client.encoded_len();
-        self.open.insert(session, open);
+        let noted_us = client.used_us;
+        let record = Record { hash: client.hash(session), client: Arc::new(client) };
+        self.quiet.insert((noted_us, session));
+        self.records = self.records.wrapping_add(record.hash);
+        self.bytes += record.client.encoded_len();
+        self.open.insert(session, Open { record, noted_us });
     }
 }
 

@@ -10,18 +10,20 @@ fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
 
 /// Sends a command that is answered with `answer` if it is applied.
 fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static str) -> Verdict {
-    let mut unhashed = table.clone();
+    let others = [Upkeep::Records, Upkeep::Digest].map(|upkeep| (table.clone(), upkeep));
     let verdict = apply(table, time_us, at, Some(answer.as_bytes()));
-    let same = unhashed.apply(time_us, at, false, || Ok::<_, ()>(Some(answer.into())));
-    assert_eq!(same.as_ref(), Ok(&verdict));
-    assert_eq!(unhashed.digest(), table.digest());
-    assert_eq!(unhashed.encode(), table.encode());
+    for (mut other, upkeep) in others {
+        let same = other.apply(time_us, at, upkeep, || Ok::<_, ()>(Some(answer.into())));
+        assert_eq!(same.as_ref(), Ok(&verdict));
+        assert_eq!(other.digest(), table.digest());
+        assert_eq!(other.encode(), table.encode());
+    }
     assert_sound(table);
     verdict
 }
 
 fn apply(table: &mut Sessions, time_us: Micros, at: InSession, answer: Option<&[u8]>) -> Verdict {
-    table.apply(time_us, at, true, || Ok::<_, ()>(answer.map(Vec::from))).expect("it is applied")
+    table.apply(time_us, at, Upkeep::Clones, || Ok::<_, ()>(answer.map(Vec::from))).expect("it is applied")
 }
 
 fn repeat(answer: &'static str) -> Verdict {
@@ -38,7 +40,7 @@ fn assert_sound(table: &Sessions) {
     assert_eq!(table.quiet.len(), table.len());
     for (noted_us, session) in &table.quiet {
         let open = &table.open[session];
-        assert!(*noted_us == open.noted_us && *noted_us <= open.client.used_us);
+        assert!(*noted_us == open.noted_us && *noted_us <= open.record.client.used_us);
     }
     assert_eq!(anew.bytes, table.bytes);
     let none = Sessions::new(table.limits);
@@ -171,24 +173,24 @@ fn a_session_above_the_limit_is_refused() {
 }
 
 #[test]
-fn a_table_that_is_not_compared_stays_the_same_as_one_that_is() {
-    let mut tables = [Sessions::new(LIMITS), Sessions::new(LIMITS)];
+fn a_table_is_the_same_with_each_upkeep() {
+    let mut tables = [Upkeep::Records, Upkeep::Digest, Upkeep::Clones].map(|upkeep| (Sessions::new(LIMITS), upkeep));
     let mut random = crate::types::random::Random::new(7);
     for index in 1..2_000 {
         let (session, seq) = (index - random.below(index.min(12)), 1 + random.below(6));
         let (step, floor, time_us) = (random.below(8), 1 + random.below(seq), index * 20);
-        let results = [true, false].map(|is_compared| {
-            let table = &mut tables[usize::from(is_compared)];
+        let results = tables.each_mut().map(|(table, upkeep)| {
             let answer = || Ok::<_, ()>(Some(vec![index as u8; seq as usize]));
             let done = match step {
                 0..=2 => Ok(table.open(index, time_us)),
                 3 => Ok(table.keep(session, time_us)),
                 4 => Ok(table.close(session, time_us)),
-                _ => Err(table.apply(time_us, at(session, seq, floor), is_compared, answer)),
+                _ => Err(table.apply(time_us, at(session, seq, floor), *upkeep, answer)),
             };
             (done, table.encode(), table.encoded_len(), table.digest())
         });
         assert_eq!(results[0], results[1], "{index}");
+        assert_eq!(results[0], results[2], "{index}");
     }
 }
 
