@@ -82,6 +82,7 @@ fn this_test() -> Command {
 }
 
 async fn serve(settings: String) {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let server = ServerBuilder::new(Machine::default).settings_file(settings);
     let server = server.typed_queries(|counts, (): ()| Ok(counts.0.clone()));
     let server = server.start().await.unwrap_or_else(|why| panic!("{why}"));
@@ -102,6 +103,7 @@ impl Service {
         }
         let mut program = this_test();
         program.env(SETTINGS, self.site.config(node));
+        program.env("CONVEYOR_RAFT__NODE__NETWORK_THREADS", clusters::NETWORK_THREADS.to_string());
         if has_setting {
             program.env("CONVEYOR_RAFT__NODE__LARGE_COMMANDS", "true");
             program.env("CONVEYOR_RAFT__WAL__SEGMENT_BYTES", (33 * MIB).to_string());
