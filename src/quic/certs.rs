@@ -102,7 +102,7 @@ pub enum CertsError {
     Days(u32),
     /// The directory has no certificate for that name.
     #[error("the directory has no certificate of {0}; `certs show` lists all, and --serial takes any")]
-    Nobody(String),
+    NoCertificate(String),
     /// Not a serial number.
     #[error("`{0}` is not a serial number: give up to 20 bytes in hexadecimal, as `certs show` prints them")]
     Serial(String),

@@ -56,7 +56,7 @@ pub enum RecoverError {
     SameCluster(ClusterId),
     /// Node IDs start at 1.
     #[error("a node ID is at least 1")]
-    Nobody,
+    ZeroNodeId,
     /// The target exists.
     #[error("{} exists, and nothing is ever overwritten: name another directory, or move it away", .0.display())]
     Exists(PathBuf),

@@ -60,7 +60,7 @@ impl NewCluster {
             return Err(RecoverError::SameCluster(self.cluster));
         }
         if self.node == 0 {
-            return Err(RecoverError::Nobody);
+            return Err(RecoverError::ZeroNodeId);
         }
         for path in [into.to_owned(), aside(into)] {
             if path.symlink_metadata().is_ok() {

@@ -249,7 +249,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
     let said = check("new", &same);
     assert_matches!(said, RecoverError::SameCluster(_));
     let nobody = NewCluster::new(ClusterId([9; 16]), 0);
-    assert_matches!(check("new", &nobody), RecoverError::Nobody);
+    assert_matches!(check("new", &nobody), RecoverError::ZeroNodeId);
     let within = check("old/new", &cluster);
     assert!(matches!(within, RecoverError::Within(_)) && within.to_string().contains("into a subdirectory"));
 

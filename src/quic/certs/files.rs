@@ -158,7 +158,7 @@ pub fn renew(
         let found = all.iter().filter(|info| info.role.as_ref().is_some_and(is));
         let before = meant.len();
         meant.extend(found);
-        if meant.len() > before { Ok(()) } else { Err(CertsError::Nobody(who)) }
+        if meant.len() > before { Ok(()) } else { Err(CertsError::NoCertificate(who)) }
     };
 
     for node in nodes {

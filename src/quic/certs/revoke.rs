@@ -87,8 +87,8 @@ fn find(dir: &Path, all: &[CertificateInfo], whom: &Revoke) -> Result<Vec<Found>
     }
 
     match whom {
-        Revoke::Node(node) => Err(CertsError::Nobody(format!("node {node}"))),
-        Revoke::Client(name) => Err(CertsError::Nobody(format!("client {name}"))),
+        Revoke::Node(node) => Err(CertsError::NoCertificate(format!("node {node}"))),
+        Revoke::Client(name) => Err(CertsError::NoCertificate(format!("client {name}"))),
         Revoke::Serial(text) => match normal(text) {
             Some(serial) => Ok(vec![(None, serial, None)]),
             None => Err(CertsError::Serial(text.clone())),
