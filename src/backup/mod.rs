@@ -31,8 +31,9 @@ pub use automatic::Automatic;
 pub(crate) use automatic::Series;
 pub use compression::{BackupLimits, Compression};
 pub use error::BackupError;
+pub use format::BackupInfo;
 #[doc(hidden)]
-pub use format::{BackupInfo, FORMAT_VERSION};
+pub use format::FORMAT_VERSION;
 pub use id::{BackupId, BackupIdError};
 pub use install::install_restored;
 #[cfg(feature = "server")]
@@ -50,5 +51,4 @@ pub use store::{BackupReader, BackupStore};
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]
 pub(crate) use verify::{UnreadableState, verify_file_into};
-#[doc(hidden)]
 pub use verify::{Verified, verify, verify_file};

@@ -112,6 +112,7 @@ impl<S: StateMachine> Verified<S> {
     ///
     /// # Errors
     /// Those of [`found`](Self::found).
+    #[doc(hidden)]
     pub fn found_for(self, into: &Path, new: &NewCluster, job: &Job) -> Result<ReplicaId, RestoreError> {
         let place = self.check_place(into, new)?;
         self.info.found(&mut ReplicaState::new(self.machine), &place, new, job)

@@ -17,6 +17,7 @@ use crate::state_machine::{RestoreError, StateMachine, with_second_pass, with_st
 
 /// A backup that passed every check.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Verified<S> {
     /// What the backup contains.
     pub info: BackupInfo,
