@@ -87,8 +87,8 @@ pub(crate) struct Sessions {
     records: u128,
     /// Whether records were changed without [`Upkeep::Digest`], so that their hashes are out of date.
     has_stale_hashes: bool,
-    /// The records that were changed without [`Upkeep::Clones`]. They replace those in `open`, where a look-up takes
-    /// several times as long.
+    /// The records that were changed without [`Upkeep::Clones`]. They are moved out of `open`, where a look-up
+    /// takes several times as long.
     changed: HashMap<LogIndex, Record>,
     /// Bytes of all records in a snapshot.
     bytes: u64,
@@ -109,7 +109,7 @@ impl PartialEq for Open {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Record {
     client: Arc<Client>,
     /// This session's share of [`Sessions::records`].
@@ -233,7 +233,7 @@ impl Sessions {
         let record = match self.changed.entry(session) {
             Entry::Occupied(record) => record.into_mut(),
             Entry::Vacant(_) if upkeep == Upkeep::Clones => &mut self.open.get_mut(&session)?.record,
-            Entry::Vacant(vacant) => vacant.insert(self.open.get(&session)?.record.clone()),
+            Entry::Vacant(vacant) => vacant.insert(std::mem::take(&mut self.open.get_mut(&session)?.record)),
         };
         if upkeep == Upkeep::Records {
             self.has_stale_hashes = true;
