@@ -12,7 +12,7 @@
 //! * `cluster_lz4/{ram,disk}/BYTES` is the same with compression. Both send records of the example day.
 //! * `cluster_state/{btree,imbl,router}` has 300,000 keys, 1,024 clients and a linearizable reader at each node, on
 //!   disk. The maps get `propose_once` and the router `propose`. Each run is long enough to include a snapshot.
-//! * `-- follower` prints the table of `docs/benchmarks.md`, for which the leader and a follower take turns.
+//! * `-- follower` compares the leader with a follower, which take turns.
 //! * `-- store` fills a map in redb from 256 clients, with `CONVEYOR_BENCH_STORE_MB` (250) in values of 1,000 bytes,
 //!   and then adds a member to the idle cluster.
 //! * `-- turns MEDIUM CLIENTS BYTES leader|follower` works for half a second for each line of standard input, and
