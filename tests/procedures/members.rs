@@ -11,6 +11,7 @@ use crate::common;
 use crate::common::processes;
 use crate::common::processes::{Running, Site, TIMEOUT, stderr, stdout};
 use crate::common::test_tier::by_tier;
+use crate::common::wait::retry;
 use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::{get, scraped, until, value};
@@ -538,11 +539,13 @@ async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
     until("both addresses", || (operator.runs(&["status"]).matches(&both).count() == 2).then_some(()));
 
     let cause = format!("cannot reach it at {dead}");
-    until("the cause", || {
+    // The command names the cause only if it gets the leader's status within 2 s, which a busy machine may miss.
+    retry(4 * TIMEOUT, || {
         let args = ["members", "promote", "3", "--wait"];
         let output = operator.program_within(&args, "3");
         assert!(!output.status.success(), "it votes");
-        stderr(&output).contains(&cause).then_some(())
+        let said = stderr(&output);
+        if said.contains(&cause) { Ok(()) } else { Err(format!("{said}{}{}", site.log(1), site.log(2))) }
     });
     assert!(tokio::task::block_in_place(|| three.terminate()).success());
     site.reset(3, &wrong, "join = true");
