@@ -508,6 +508,7 @@ fn a_peer_with_another_history_is_refused_both_ways() {
     };
     let (mut one, two) = (with(1, 7), with(2, 8));
     one.transport.set_peers(&[two.peer()]);
+    support::until("a refusal", || !two.transport.refusals().is_empty());
     let up = one.wait_for(Duration::from_millis(300), |event| match event {
         NetworkEvent::Up { .. } => Some(()),
         _ => None,
