@@ -11,7 +11,11 @@ use conveyor_raft::proto::{
     Member, MemberChange, MembershipRequest, Overloaded, ReplicaFailed, Unsupported, WatchRequest, member_change,
 };
 use conveyor_raft::quic::ClientRole;
+use http_body_util::Full;
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::{Code, Request, Status};
+use tower::ServiceExt;
 
 use crate::common;
 use crate::support::dynamic;
@@ -310,6 +314,31 @@ async fn malformed_messages_and_unknown_methods_are_refused_with_a_detail() {
         let told: Unsupported = detail(&status).expect("detail");
         assert!(told.feature_level > 0 && !told.what.is_empty());
         assert_eq!(certainty(&status), Certainty::NotApplied);
+    }
+    one.stop().await;
+}
+
+/// The node recognises these errors by tonic's texts, which a new version may change.
+#[tokio::test]
+async fn a_body_that_is_not_one_message_is_refused_as_not_applied() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+
+    // A message begins with a flag for compression and its length.
+    let bodies: [(&[u8], &str); 3] = [
+        (&[], "Missing request message"),
+        (&[0; 10], "More than one request message"),
+        (&[2, 0, 0, 0, 0], "invalid compression flag"),
+    ];
+    for (body, cause) in bodies {
+        let request = http::Request::post("/conveyor.raft.v1.Router/Propose")
+            .header("content-type", "application/grpc")
+            .body(Body::new(Full::new(Bytes::from_static(body))));
+        let response = channel.clone().oneshot(request.expect("a request")).await.expect("a response");
+
+        let status = Status::from_header_map(response.headers()).expect("a refusal");
+        assert!(status.message().contains(cause), "{cause}: {status:?}");
+        assert_eq!(field(&status), "message");
     }
     one.stop().await;
 }

@@ -11,8 +11,10 @@ use super::requests::route_of;
 use crate::grpc::status::{invalid, unsupported};
 use crate::proto::backup_server;
 
-/// Prefixes of tonic's INTERNAL errors for malformed requests.
-const MALFORMED: [&str; 3] = ["failed to decode Protobuf message", "Missing request message", "protocol error"];
+/// Prefixes of tonic's INTERNAL errors for malformed requests. A body that ends within a message is not among them,
+/// since it may have been cut on its way, and another attempt can succeed.
+const MALFORMED: [&str; 4] =
+    ["failed to decode Protobuf message", "Missing request message", "More than one request message", "protocol error"];
 
 /// Marks a response of a host's service, whose codes mean what the host says.
 #[derive(Clone)]
