@@ -554,8 +554,8 @@ fn text_of(status: &Status) -> String {
     let text = match status.message() {
         _ if is_error_page(status) => "a proxy has answered with its error page".to_owned(),
         "" => status.code().description().to_owned(),
-        // The error of a plain connection to a port with TLS.
-        text if text.starts_with("h2 protocol error") => {
+        // The error of a plain connection to a port with TLS, which never gets as far as a response's body.
+        text if text.starts_with("h2 protocol error") && !text.contains("reading a body") => {
             format!("{text}; if the port uses TLS, write https:// and give certificates")
         }
         text => text.to_owned(),
@@ -589,6 +589,13 @@ mod tests {
         let unknown = ClientError::Unknown { why: String::new() };
         assert_eq!(failure(unknown).exit(), Exit::Unknown);
         assert_eq!(failure(ClientError::AnswerNotKept).exit(), Exit::Unknown);
+    }
+
+    #[test]
+    fn only_a_call_without_a_response_gets_the_hint_about_tls() {
+        let is_hinted = |text| text_of(&Status::internal(text)).contains("https://");
+        assert!(is_hinted("h2 protocol error: http2 error"));
+        assert!(!is_hinted("h2 protocol error: error reading a body from connection"));
     }
 
     #[test]
