@@ -157,6 +157,18 @@ mod tests {
     enum Command {
         Pair(Set, Note),
         Buffered(Vec<Buffered>),
+        Flat {
+            #[serde(flatten)]
+            note: Option<Note>,
+            #[serde(flatten)]
+            condition: Condition,
+        },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Condition {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        only_if: Option<u8>,
     }
 
     fn note() -> Note {
@@ -200,5 +212,15 @@ mod tests {
             let why = check(&command).expect_err(path);
             assert!(why.starts_with(&format!("unknown field `{path}`")), "{why}");
         }
+    }
+
+    /// serde drops such a field as it drops a misspelt one, whose `null` can be a condition.
+    #[test]
+    fn a_null_within_flatten_is_refused_only_where_it_is_dropped() {
+        assert_eq!(check(&json!({ "Flat": { "only_if": null } })), Ok(()));
+        assert_eq!(check(&json!({ "Flat": { "text": "a" } })), Ok(()));
+
+        let why = check(&json!({ "Flat": { "text": null } })).expect_err("dropped");
+        assert!(why.starts_with("unknown field `Flat.text`"), "{why}");
     }
 }
