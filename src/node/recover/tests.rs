@@ -248,8 +248,8 @@ async fn the_old_id_and_existing_directories_are_refused() {
     let same = NewCluster::new(place.certs.ca.cluster(), 1);
     let said = check("new", &same);
     assert_matches!(said, RecoverError::SameCluster(_));
-    let nobody = NewCluster::new(ClusterId([9; 16]), 0);
-    assert_matches!(check("new", &nobody), RecoverError::ZeroNodeId);
+    let zero = NewCluster::new(ClusterId([9; 16]), 0);
+    assert_matches!(check("new", &zero), RecoverError::ZeroNodeId);
     let within = check("old/new", &cluster);
     assert!(matches!(within, RecoverError::Within(_)) && within.to_string().contains("into a subdirectory"));
 
