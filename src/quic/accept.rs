@@ -10,9 +10,9 @@ use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::acceptor::answer;
-use super::limits::{CONNECTIONS_OVER, CONNECTIONS_PER_PEER, MAX_HANDSHAKES, RETRY_FROM, widen};
+use super::limits::{CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT_MAX, MAX_HANDSHAKES, RETRY_FROM, widen};
 use super::link::Link;
-use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello};
+use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello, within};
 use super::link::stream::{End, Io};
 use super::metrics::record_handshake;
 use super::refusals::{Reason, Remote};
@@ -85,7 +85,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     let stated = shared.stated();
     let abstained = lock(&shared.facts).abstains;
 
-    let accepted = in_time(async {
+    let accepted = within(HELLO_TIMEOUT_MAX, async {
         let connection = incoming.accept()?.await?;
         known = Some(connection.clone());
         greet(&shared, connection, generation, &stated, &mut who).await

@@ -20,7 +20,7 @@ use super::forward::dialer::forward;
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
-use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello};
+use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello, within};
 use super::link::stream::{End, Io};
 use super::loopback::LoopbackWarning;
 use super::metrics::record_handshake;
@@ -175,9 +175,11 @@ impl Dialer {
                     reason
                 }
                 Err(reason) => {
+                    let is_answered = attempt.answered.load(Ordering::Relaxed);
+                    self.dial_failures.failed(&reason, is_answered);
                     if let Some((local, addresses)) = self.ends(&target.address) {
                         has_warned = has_warned || warn_of_other_family(peer.node, local, &addresses);
-                        if !attempt.answered.load(Ordering::Relaxed) {
+                        if !is_answered {
                             loopback.note_unanswered(shared.me.node, peer.node, local, &addresses);
                         }
                     }
@@ -503,7 +505,7 @@ impl Dialer {
         *lock(&attempt.unanswered) = Some(begun);
         self.state(LinkState::Dialling);
 
-        let result = in_time(async {
+        let result = within(self.dial_failures.hello_timeout(), async {
             connecting.handshake_data().await?;
             lock(&attempt.unanswered).take();
             attempt.answered.store(true, Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! The delay before a dialer tries again.
+//! The delay before a dialer tries again, and the time that it gives the next handshake.
 
 use std::time::Duration;
 
-use super::limits::{BACKOFF_LONG, BACKOFF_MAX, BACKOFF_MIN};
+use super::limits::{BACKOFF_LONG, BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, HELLO_TIMEOUT_MAX};
 use super::refusals::Reason;
 use crate::types::Backoff;
 use crate::wire::{CloseCode, Redial, SLOW_RETRY};
@@ -12,9 +12,27 @@ use crate::wire::{CloseCode, Redial, SLOW_RETRY};
 pub(super) struct DialFailures {
     failures: u32,
     malformed: u32,
+    /// Handshakes that were answered, but not finished in time.
+    slow: u32,
 }
 
 impl DialFailures {
+    /// The limit for the next handshake. On a starved node, a dozen handshakes share the processor. With a fixed limit
+    /// they would all expire together, and begin again.
+    pub(super) fn hello_timeout(&self) -> Duration {
+        Backoff::between(HELLO_TIMEOUT, HELLO_TIMEOUT_MAX).duration(self.slow)
+    }
+
+    /// Notes a failed attempt. A silent peer gets the first limit again: QUIC repeats a first packet ever more rarely,
+    /// so a long attempt would be slow to notice the end of an outage, or to reach the peer's next address.
+    pub(super) fn failed(&mut self, reason: &Reason, is_answered: bool) {
+        if !is_answered {
+            self.slow = 0;
+        } else if matches!(reason, Reason::Timeout | Reason::Theirs(CloseCode::HelloTimeout)) {
+            self.slow += 1;
+        }
+    }
+
     /// Resets the backoff after a connection that was up for `time`. A short one counts as a failure:
     /// otherwise two nodes that close each other's connections would dial without a pause.
     pub(super) fn lasted(&mut self, time: Duration) {

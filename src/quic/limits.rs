@@ -11,8 +11,10 @@ use crate::network::LinkClass;
 const KIB: u32 = 1 << 10;
 const MIB: u32 = 1 << 20;
 
-/// The limit for a handshake with both hellos; quinn has no handshake timer.
+/// A dialer's first limit for a handshake with both hellos; quinn has no handshake timer.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// A dialer's longest limit, and the acceptor's.
+pub(super) const HELLO_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// Concurrent handshakes; more are refused.
 pub(super) const MAX_HANDSHAKES: usize = 32;
 /// Further handshakes reserved for members: validated addresses from which a member last connected.

@@ -393,13 +393,14 @@ fn a_silent_dialer_times_out() {
             if send.write_all(&[byte]).await.is_err() {
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
         assert_eq!(close_code(&trickling.closed().await), Some(0x05));
         // The one that sends no packet at all is idle even before that.
         silent.closed().await;
     });
-    assert!(since.elapsed() < Duration::from_secs(8));
+    // The limit is 8 s, and the whole hello would take over 30.
+    assert!(since.elapsed() < Duration::from_secs(14));
     assert_eq!(ends.count("timeout"), 2);
     no_message(&ends.node);
 }

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use quinn::{Connection, ReadExactError, RecvStream, SendStream, WriteError};
 use rustls_pki_types::CertificateDer;
@@ -41,12 +41,13 @@ pub(in crate::quic) fn refuse(connection: &Connection, reason: &Reason) {
     close(connection, code);
 }
 
-/// Fails with a timeout after the limit for a handshake with both hellos.
+/// Fails with a timeout after the first limit for a handshake with both hellos.
 pub(in crate::quic) async fn in_time<T>(work: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
-    match tokio::time::timeout(HELLO_TIMEOUT, work).await {
-        Ok(result) => result,
-        Err(_) => Err(Reason::Timeout),
-    }
+    within(HELLO_TIMEOUT, work).await
+}
+
+pub(in crate::quic) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
+    tokio::time::timeout(limit, work).await.unwrap_or(Err(Reason::Timeout))
 }
 
 pub(in crate::quic) async fn send_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Reason> {

@@ -26,7 +26,7 @@ use crate::quic::company::test_ca::TestCa;
 use crate::quic::dial::{Dialer, client_config};
 use crate::quic::dial_failures::DialFailures;
 use crate::quic::limits::{
-    CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL,
+    CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT, HELLO_TIMEOUT_MAX, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL,
 };
 use crate::quic::link::close;
 use crate::quic::link::handshake::{read_hello, send_hello};
@@ -379,6 +379,43 @@ async fn a_peer_has_moved_to_its_advertised_address_until_the_old_one_answers() 
     }
 }
 
+/// The whole seconds after which node 1 gives up its next handshake, whose hello is not answered.
+async fn patience(two: &RawEnd) -> u64 {
+    let call = Call::next(two).await;
+    let since = Instant::now();
+    call.connection.closed().await;
+    assert_eq!(call.code(), Some(CloseCode::HelloTimeout));
+    (since.elapsed() + 5 * MOMENT).as_secs()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_peer_gets_ever_more_time_for_a_handshake_and_a_silent_one_does_not() {
+    let local = LocalNode::new();
+    let two = local.listen(2);
+    local.dial(LinkClass::Control, 2);
+    for limit in [2, 4, 8, 8] {
+        assert_eq!(patience(&two).await, limit);
+    }
+
+    local.net.set(at(1), at(2), Link { cut: true, ..Link::default() });
+    sleep(MINUTE).await;
+    let failures = local.peer.counters.class(LinkClass::Control).downs[0].1;
+    // An attempt and the pause after it take 2 s each at most, except for the first attempt.
+    assert!(failures >= 4 + 13, "{failures}");
+    local.net.set(at(1), at(2), Link::default());
+    assert!(patience(&two).await <= 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acceptor_waits_as_long_for_a_hello_as_the_most_patient_dialer() {
+    let local = LocalNode::new();
+    local.accept();
+    let two = local.listen(2);
+    let connection = two.dial(at(1), 1, LinkClass::Control).await.expect("connected");
+    sleep(HELLO_TIMEOUT_MAX - 5 * MOMENT).await;
+    assert_eq!(local.greet(connection, 2).await.code(), None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members() {
     let local = LocalNode::new();
@@ -399,7 +436,7 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
         let retried = local.net.take_retries();
         assert_eq!((dialled.is_ok(), retried), (admitted, retries), "{pending}");
-        sleep(HELLO_TIMEOUT + MOMENT).await;
+        sleep(HELLO_TIMEOUT_MAX + MOMENT).await;
     }
 
     let refusals = local.shared.refusals.counts();
@@ -525,7 +562,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
         if connects {
             calls.push(local.greet(connect(&two).await, 2).await);
         }
-        sleep(HELLO_TIMEOUT).await;
+        sleep(HELLO_TIMEOUT_MAX).await;
 
         let expected = Vec::from_iter((!connects).then_some(("timeout", 1)));
         assert_eq!(local.shared.refusals.counts(), expected);
