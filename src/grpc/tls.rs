@@ -25,7 +25,7 @@ use crate::quic::certs::is_ca_from_secret;
 use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::{ServerRule, Usage, verify_servers};
 use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
-use crate::quic::tls::{Clock, pem_objects, ring_provider};
+use crate::quic::tls::{Clock, pem_objects, base_provider};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
 use company::Company;
@@ -406,7 +406,7 @@ pub(super) fn check_edge_of(cluster: ClusterId, leaf: &CertificateDer<'_>) -> Re
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring_provider())
+    Arc::new(base_provider())
 }
 
 fn mismatch(error: impl std::fmt::Display) -> EdgeTlsError {

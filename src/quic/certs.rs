@@ -316,9 +316,14 @@ impl ClusterCa {
     }
 }
 
+/// rcgen's default curve is P-384, with which a handshake costs several times as much.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 impl Authority {
     fn generate(name: &str) -> Result<Self, CertsError> {
-        Self::self_signed(name, dated(BACKDATE, CA_LIFE)?, KeyPair::generate()?)
+        Self::self_signed(name, dated(BACKDATE, CA_LIFE)?, new_key()?)
     }
 
     fn self_signed(name: &str, mut params: CertificateParams, key: KeyPair) -> Result<Self, CertsError> {
@@ -345,7 +350,7 @@ impl Authority {
         usages: &[ExtendedKeyUsagePurpose],
         life: Duration,
     ) -> Result<PemPair, CertsError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = dated(self.backdate, life)?;
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names = names;

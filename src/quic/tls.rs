@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::cipher_suite;
+use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -84,13 +84,15 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     if !has_aes() {
         cipher_suites.insert(0, cipher_suite::TLS13_CHACHA20_POLY1305_SHA256);
     }
-    Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..base_provider() })
 }
 
-/// rustls' provider for *ring*, which all of TLS here uses.
+/// The provider that all of TLS here uses. It names the groups, because a handshake's cost depends on the first, and
+/// rustls has changed its own order before.
 #[allow(deprecated, reason = "rustls 0.23.48 deprecates it for its lack of post-quantum algorithms")]
-pub(crate) fn ring_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+pub(crate) fn base_provider() -> CryptoProvider {
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() }
 }
 
 #[cfg(any(target_arch = "x86_64", target_arch = "x86"))]
@@ -291,5 +293,20 @@ impl ClientCertVerifier for PeerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.stock.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+
+    use super::*;
+
+    #[test]
+    fn the_cheapest_key_exchange_comes_first_for_peers_and_for_clients() {
+        for provider in [&*provider(), &base_provider()] {
+            let groups = Vec::from_iter(provider.kx_groups.iter().map(|group| group.name()));
+            assert_eq!(groups, [X25519, secp256r1, secp384r1]);
+        }
     }
 }

@@ -237,3 +237,13 @@ fn certificates_are_backdated_and_numbered() {
     serials.dedup();
     assert_eq!(serials.len(), 4, "all different");
 }
+
+#[test]
+fn new_keys_are_on_the_curve_with_cheap_handshakes() {
+    let certs = generate("prod", &[1], &[]).expect("generated");
+    let node = &certs.nodes[0];
+    for pair in [certs.ca.peer_ca(), certs.ca.client_ca(), &node.peer, &node.edge, &certs.operator] {
+        let key = rcgen::KeyPair::from_pem(&pair.key).expect("a key");
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}

@@ -18,7 +18,7 @@ use super::error::CompanyError;
 use super::pem::Pem;
 use super::verifier::{Chain, Usage, refusal};
 use crate::quic::certs::expiry::{self, End};
-use crate::quic::tls::{ring_provider, verify_without_dates};
+use crate::quic::tls::{base_provider, verify_without_dates};
 
 /// Why a certificate whose status is unknown is refused.
 pub(crate) const NO_LIST: &str =
@@ -165,7 +165,7 @@ impl CaBundle {
 
         let leaf = EndEntityCert::try_from(chain.leaf).map_err(|error| cause(error, usage))?;
         let path = leaf.verify_for_usage(
-            ring_provider().signature_verification_algorithms.all,
+            base_provider().signature_verification_algorithms.all,
             &self.0.roots.roots,
             chain.intermediates,
             now,
@@ -301,7 +301,7 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime
     let Some(chain) = Chain::of(chain) else {
         return false;
     };
-    let algorithms = ring_provider().signature_verification_algorithms.all;
+    let algorithms = base_provider().signature_verification_algorithms.all;
     let verify = |at| {
         let roots = [webpki::anchor_from_trusted_cert(ca)?];
         let usage = KeyUsage::server_auth();

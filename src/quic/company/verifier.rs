@@ -13,7 +13,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::quic::tls::ring_provider;
+use crate::quic::tls::base_provider;
 
 /// The certificates that one side has presented.
 #[derive(Clone, Copy)]
@@ -131,7 +131,7 @@ pub(crate) fn client_verifier(
         hints,
         is_mandatory,
         rule: Box::new(rule),
-        algorithms: ring_provider().signature_verification_algorithms,
+        algorithms: base_provider().signature_verification_algorithms,
     })
 }
 
@@ -143,7 +143,7 @@ pub(crate) fn verify_servers(
     rule: impl Fn(Chain<'_>, &ServerName<'_>, UnixTime) -> Result<(), Error> + Send + Sync + 'static,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let verifier =
-        Arc::new(OfServers { rule: Box::new(rule), algorithms: ring_provider().signature_verification_algorithms });
+        Arc::new(OfServers { rule: Box::new(rule), algorithms: base_provider().signature_verification_algorithms });
     builder.dangerous().with_custom_certificate_verifier(verifier)
 }
 

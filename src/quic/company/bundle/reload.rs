@@ -7,7 +7,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use webpki::EndEntityCert;
 
 use super::{CaBundle, Inner, drop_revoked, is_listed, leads_to, parse_lists};
-use crate::quic::tls::ring_provider;
+use crate::quic::tls::base_provider;
 
 impl CaBundle {
     /// This bundle with the `old` list of each issuer under which the signature of the new list fails; none if there is
@@ -115,7 +115,7 @@ fn has_signed(issuer: &CertificateDer<'_>, list: &CertificateRevocationListDer<'
     };
     let signed = list.tbs_cert_list.as_ref();
     let signature = &list.signature_value.data;
-    let mut algorithms = ring_provider().signature_verification_algorithms.all.iter();
+    let mut algorithms = base_provider().signature_verification_algorithms.all.iter();
     list.issuer().as_raw().ends_with(issuer.subject())
         && algorithms.any(|algorithm| issuer.verify_signature(*algorithm, signed, signature).is_ok())
 }
