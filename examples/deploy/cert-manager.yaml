@@ -211,7 +211,7 @@ spec:
                 matchLabels: *labels
       containers:
         - name: conveyor-raft
-          image: conveyor-raft:0.2.0
+          image: conveyor-raft:0.3.0
           args: [serve, --config, /etc/conveyor-raft/node.toml]
           env:
             - name: POD_NAME

@@ -5,7 +5,7 @@
 #   conveyor-raft certs client operator --role operator --cluster compose
 #   conveyor-raft top --endpoint https://localhost:50051 --certs certs
 #
-# Without the program on the host, `docker run --rm conveyor-raft:0.2.0 certs secret` prints a secret after the build.
+# Without the program on the host, `docker run --rm conveyor-raft:0.3.0 certs secret` prints a secret after the build.
 # To update, build the image and replace one node at a time: `docker compose ... up --no-deps --wait node-1`.
 name: conveyor-raft
 
@@ -20,7 +20,7 @@ x-settings: &settings
   CONVEYOR_RAFT__METRICS__LISTEN: 0.0.0.0:9090
 
 x-node: &node
-  image: conveyor-raft:0.2.0
+  image: conveyor-raft:0.3.0
   # The image is built here, and is in no registry.
   pull_policy: never
   restart: unless-stopped

@@ -167,7 +167,7 @@ spec:
                 matchLabels: *labels
       initContainers:
         - name: certificates
-          image: conveyor-raft:0.2.0
+          image: conveyor-raft:0.3.0
           # A sidecar container, which keeps running beside the node.
           restartPolicy: Always
           command:
@@ -216,7 +216,7 @@ spec:
             - { name: certs, mountPath: /run/certs }
       containers:
         - name: conveyor-raft
-          image: conveyor-raft:0.2.0
+          image: conveyor-raft:0.3.0
           args: [serve, --config, /etc/conveyor-raft/node.toml]
           env:
             - name: POD_NAME

@@ -65,7 +65,7 @@ spec:
             failureThreshold: 120
       containers:
         - name: drain
-          image: conveyor-raft:0.2.0
+          image: conveyor-raft:0.3.0
           command: [sleep, infinity]
           env:
             - name: CONVEYOR_RAFT_ENDPOINT

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::Secret;
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::common;
@@ -22,10 +21,7 @@ fn file(name: &str) -> String {
 
 /// What a file of Kubernetes or Prometheus says, one value for each of its documents.
 fn yaml(name: &str) -> Vec<Value> {
-    let text = file(name);
-    let documents = serde_yaml_ng::Deserializer::from_str(&text);
-    let documents = documents.map(|document| Value::deserialize(document).expect("YAML"));
-    documents.collect()
+    serde_saphyr::from_multiple(&file(name)).expect("YAML")
 }
 
 /// The resource of this kind, the first of several.
@@ -338,9 +334,7 @@ fn the_policy_for_conveyors_operator_admits_only_chosen_pods_to_the_plain_port()
 
 #[test]
 fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
-    let mut compose: serde_yaml_ng::Value = serde_yaml_ng::from_str(&file("compose.yaml")).expect("YAML");
-    compose.apply_merge().expect("valid merge keys");
-    let compose = serde_json::to_value(compose).expect("JSON");
+    let compose = &yaml("compose.yaml")[0];
     let secret = Secret::generate().expect("a secret").expose();
     for node in 1..=3 {
         let (dir, service) = (common::clusters::folder(), &compose["services"][format!("node-{node}")]);

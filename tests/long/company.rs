@@ -329,13 +329,11 @@ async fn a_cluster_with_a_secret_is_upgraded_and_moves_there_and_back() {
 
 #[test]
 fn the_settings_of_the_example_for_cert_manager_fit_its_certificates() {
-    use serde::Deserialize;
     if !common::needs("openssl", common::has_program("openssl")) {
         return;
     }
     let manifest = include_str!("../../examples/deploy/cert-manager.yaml");
-    let documents = serde_yaml_ng::Deserializer::from_str(manifest);
-    let all: Vec<_> = (documents.map(serde_json::Value::deserialize)).collect::<Result<_, _>>().expect("YAML");
+    let all: Vec<serde_json::Value> = serde_saphyr::from_multiple(manifest).expect("YAML");
     let first = |kind: &str| all.iter().find(|one| one["kind"] == kind).expect(kind);
     let names = first("Certificate")["spec"]["dnsNames"].as_array().expect("names");
     let names: Vec<_> = names.iter().map(|name| format!("DNS:{}", name.as_str().expect("text"))).collect();

@@ -179,7 +179,7 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
 async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     let _guard = common::waiting_guard();
     let deployment = include_str!("../../examples/deploy/stage.yaml");
-    let deployment: Value = serde_yaml_ng::from_str(deployment).expect("YAML");
+    let deployment: Value = serde_saphyr::from_str(deployment).expect("YAML");
     let pod = &deployment["spec"]["template"]["spec"];
     let hook = &pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][2];
     let hook = hook.as_str().expect("a command");

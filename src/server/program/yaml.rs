@@ -1,6 +1,6 @@
 //! Writes YAML for `-o yaml`.
 //!
-//! The library writes YAML 1.2, and leaves strings such as `no` or `10:30` unquoted. Readers of YAML 1.1, such as
+//! It quotes strings such as `no` or `10:30`, which YAML 1.2 allows without quotes. Readers of YAML 1.1, such as
 //! kubectl and PyYAML, would take those for booleans and numbers.
 
 use serde_json::Value;
@@ -55,5 +55,5 @@ fn a_document_reads_back_and_quotes_what_is_ambiguous() {
     let value = serde_json::json!([{ "a": ["No", "10:30"], "b": { "c": "shop/x" } }]);
     assert_eq!(document(&value), "---\n- a:\n  - \"No\"\n  - \"10:30\"\n  b:\n    c: shop/x");
     let value = serde_json::json!({ "1": [[], {}, [[null, u64::MAX], -0.5]], "": "a\n\u{85}\u{7f} #源\"" });
-    assert_eq!(serde_yaml_ng::from_str(&document(&value)).ok(), Some(value));
+    assert_eq!(serde_saphyr::from_str(&document(&value)).ok(), Some(value));
 }

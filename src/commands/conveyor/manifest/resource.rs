@@ -136,7 +136,7 @@ impl<'a> Resource<'a> {
         let names = [metadata.get("name"), metadata.get("namespace"), spec.get("source"), spec.get("sink")];
         let steps = spec.get("steps").items("").unwrap_or_default();
         for node in names.into_iter().chain(steps).chain(self.labels.values.values().copied()) {
-            if let Node::Unquoted(text) = node {
+            if let Some(text) = node.number_or_boolean() {
                 all.push(format!("Kubernetes would refuse {text} without quotes"));
             }
         }

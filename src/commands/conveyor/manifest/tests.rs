@@ -125,6 +125,8 @@ fn names_and_labels_stay_as_typed() {
 #[test]
 fn a_mistake_is_refused_with_its_cause() {
     let dlq = "archive\n  dlq:\n    sink: errors\n    steps: [a]";
+    let doubled = (0..30).map(|level| format!("\n    - &a{} [*a{level}, *a{level}]", level + 1));
+    let bomb = format!("\n    - &a0 x{}", String::from_iter(doubled));
     for (from, to, cause) in [
         ("steps", "step", "unknown field \"step\" in spec"),
         ("  sink", "sink", "unknown field \"sink\" at the top level"),
@@ -146,6 +148,8 @@ fn a_mistake_is_refused_with_its_cause() {
         ("archive", "archive\n  steps: []", "duplicate field \"steps\""),
         ("archive", "archive\n  <<: {stepz: [a]}", "\"stepz\" in spec"),
         ("archive", "archive\n  <<: shared", "<<: *ANCHOR"),
+        ("archive", "&a [*a]", "within its own anchor"),
+        ("archive", &bomb, "aliases repeat more than"),
         ("archive\n", &format!("s3\n---\n{ORDERS}"), "defined twice"),
     ] {
         let why = read(&ORDERS.replace(from, to)).err().expect(cause);

@@ -1,21 +1,27 @@
 //! YAML and JSON as kubectl reads them.
 //!
-//! The library's own tree does not serve: it turns the label `1.10` into `1.1`, refuses repeated keys even in resources
-//! that are skipped, and merges by other rules.
+//! The tree is built from the parser's events. serde would turn the label `1.10` into `1.1`, refuse repeated keys even
+//! in resources that are skipped, and merge by other rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor};
+use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, Span};
 
 use crate::server::failure::Failure;
 use crate::text::pasted_character;
 
+/// The values that the aliases of a file may repeat. Aliases of aliases grow exponentially.
+const MAX_REPEATED: usize = 1_000_000;
+
+#[derive(Clone)]
 pub(super) enum Node {
     Null,
     Text(String),
-    /// A number or a boolean, as it was typed.
+    /// A scalar that may be a number or a boolean, as it was typed.
     Unquoted(String),
     List(Vec<Node>),
     /// The entries in their order, with merge keys and repetitions.
@@ -26,22 +32,76 @@ pub(super) enum Node {
 pub(super) fn documents(text: &str) -> Result<Vec<Node>, Failure> {
     // Files that were joined keep their byte order marks.
     let text = &text.replace('\u{feff}', "");
-    let yaml = || serde_yaml_ng::Deserializer::from_str(text);
-    let read = yaml().zip(yaml()).map(|(first, second)| {
-        let mut node = Node::deserialize(first)?;
-        AsTyped(&mut node).deserialize(second).map(|()| node)
-    });
-    read.collect::<Result<_, _>>().or_else(|error| {
-        // Objects that follow each other, as jq prints them, and escaped surrogates are JSON but not YAML.
+    let mut tree = Tree { events: Parser::new_from_str(text), anchors: HashMap::new(), repeated: 0 };
+    tree.until_end().or_else(|error| {
+        // Objects that follow each other, as jq prints them, are JSON but not YAML.
         let json = serde_json::Deserializer::from_str(text).into_iter();
         json.collect::<Result<_, _>>().map_err(|_| explain(&error, text))
     })
 }
 
+/// Builds nodes. The parser limits their depth.
+struct Tree<E> {
+    events: E,
+    anchors: HashMap<usize, Node>,
+    repeated: usize,
+}
+
+impl<'a, E: Iterator<Item = Result<(Event<'a>, Span), ScanError>>> Tree<E> {
+    /// The items of the open list, or the documents of the file.
+    fn until_end(&mut self) -> Result<Vec<Node>, ScanError> {
+        std::iter::from_fn(|| self.next().map(|next| next.map(|(node, _)| node)).transpose()).collect()
+    }
+
+    /// The next node, unless its collection has ended.
+    fn next(&mut self) -> Result<Option<(Node, Span)>, ScanError> {
+        while let Some((event, span)) = self.events.next().transpose()? {
+            let anchor = event.anchor_id();
+            let node = match event {
+                Event::Scalar { value, style: ScalarStyle::Plain { .. }, tag, .. }
+                    if tag.as_ref().is_none_or(|tag| !tag.is_yaml_core_schema_tag("str")) =>
+                {
+                    let is_null = matches!(&*value, "" | "~" | "null" | "Null" | "NULL");
+                    if is_null { Node::Null } else { Node::Unquoted(value.into_owned()) }
+                }
+                Event::Scalar { value, .. } => Node::Text(value.into_owned()),
+                Event::SequenceStart { .. } => Node::List(self.until_end()?),
+                Event::MappingStart { .. } => Node::Map(self.entries()?),
+                Event::Alias { anchor_id, .. } => self.repeat(anchor_id, span)?,
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
+                _ => continue,
+            };
+            self.anchors.extend(anchor.map(|anchor| (anchor, node.clone())));
+            return Ok(Some((node, span)));
+        }
+        Ok(None)
+    }
+
+    fn entries(&mut self) -> Result<Vec<(String, Node)>, ScanError> {
+        let mut entries = Vec::new();
+        while let Some((key, span)) = self.next()? {
+            let key = key.text("a key").map_err(|_| ScanError::new(span.start, "a key must be a single value"))?;
+            entries.push((key.to_owned(), self.next()?.map_or(Node::Null, |(value, _)| value)));
+        }
+        Ok(entries)
+    }
+
+    fn repeat(&mut self, anchor: usize, span: Span) -> Result<Node, ScanError> {
+        let node = self.anchors.get(&anchor);
+        let node = node.ok_or_else(|| ScanError::new(span.start, "an alias stands within its own anchor"))?;
+        self.repeated += node.size();
+        if self.repeated > MAX_REPEATED {
+            let why = format!("aliases repeat more than {MAX_REPEATED} values: split the file");
+            return Err(ScanError::new(span.start, why));
+        }
+        Ok(node.clone())
+    }
+}
+
 /// Adds the usual causes to an error of the parser, which does not name them.
-fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
-    let at = error.location().map(|at| at.line().saturating_sub(1));
-    let line = at.and_then(|at| text.lines().nth(at)).unwrap_or_default();
+fn explain(error: &ScanError, text: &str) -> Failure {
+    let at = error.marker().line().saturating_sub(1);
+    let line = text.lines().nth(at).unwrap_or_default();
     let indentation = &line[..line.len() - line.trim_start().len()];
 
     let cure = if indentation.contains('\t') {
@@ -54,7 +114,7 @@ fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
         "(begin comments with #, not with //)".to_owned()
     } else {
         // After a key with a wrong space, the parser fails only on the next line.
-        let above = at.and_then(|at| text.lines().nth(at.checked_sub(1)?));
+        let above = at.checked_sub(1).and_then(|above| text.lines().nth(above));
         let above = above.and_then(pasted_character).map(|cure| cure.replace("the line", "the line above"));
         pasted_character(line).or(above).unwrap_or_default()
     };
@@ -109,6 +169,22 @@ impl<'a> Fields<'a> {
 }
 
 impl Node {
+    fn size(&self) -> usize {
+        match self {
+            Self::List(items) => 1 + items.iter().map(Self::size).sum::<usize>(),
+            Self::Map(entries) => 1 + entries.iter().map(|(_, value)| value.size()).sum::<usize>(),
+            _ => 1,
+        }
+    }
+
+    /// The text of a scalar that YAML reads as a number or a boolean.
+    pub(super) fn number_or_boolean(&self) -> Option<&str> {
+        let Self::Unquoted(text) = self else {
+            return None;
+        };
+        matches!(serde_saphyr::from_str(text), Ok(Value::Number(_) | Value::Bool(_))).then_some(text)
+    }
+
     /// The text of a scalar, which is empty for null.
     pub(super) fn text(&self, field: &str) -> Result<&str, Failure> {
         match self {
@@ -135,6 +211,7 @@ impl<'de> Deserialize<'de> for Node {
     }
 }
 
+/// Reads JSON.
 struct AnyNode;
 
 macro_rules! unquoted {
@@ -152,13 +229,9 @@ impl<'de> Visitor<'de> for AnyNode {
         f.write_str("any value")
     }
 
-    unquoted!(visit_bool bool, visit_i64 i64, visit_u64 u64, visit_i128 i128, visit_u128 u128, visit_f64 f64);
+    unquoted!(visit_bool bool, visit_i64 i64, visit_u64 u64, visit_f64 f64);
 
     fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Null)
-    }
-
-    fn visit_none<E>(self) -> Result<Node, E> {
         Ok(Node::Null)
     }
 
@@ -172,53 +245,5 @@ impl<'de> Visitor<'de> for AnyNode {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Node, A::Error> {
         std::iter::from_fn(|| entries.next_entry().transpose()).collect::<Result<_, _>>().map(Node::Map)
-    }
-
-    /// Ignores a tag.
-    fn visit_enum<A: EnumAccess<'de>>(self, tagged: A) -> Result<Node, A::Error> {
-        tagged.variant::<IgnoredAny>()?.1.newtype_variant()
-    }
-}
-
-/// The second pass over a document. The parser gives the text of a number only to a caller that asks for a string.
-struct AsTyped<'a>(&'a mut Node);
-
-impl<'de> DeserializeSeed<'de> for AsTyped<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
-        match self.0 {
-            Node::Unquoted(text) => String::deserialize(from).map(|typed| *text = typed),
-            Node::List(_) => from.deserialize_seq(self),
-            Node::Map(_) => from.deserialize_map(self),
-            Node::Null | Node::Text(_) => IgnoredAny::deserialize(from).map(drop),
-        }
-    }
-}
-
-impl<'de> Visitor<'de> for AsTyped<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list or a mapping")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<(), A::Error> {
-        if let Node::List(items) = self.0 {
-            for item in items {
-                from.next_element_seed(AsTyped(item))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<(), A::Error> {
-        if let Node::Map(entries) = self.0 {
-            for (_, value) in entries {
-                from.next_key::<IgnoredAny>()?;
-                from.next_value_seed(AsTyped(value))?;
-            }
-        }
-        Ok(())
     }
 }
