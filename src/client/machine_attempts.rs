@@ -3,9 +3,8 @@
 //! A command without a session is a unary call, since it could not be repeated after a stream has broken. It takes that
 //! risk only if half of its deadline has passed and its slot would come too late, as in a burst behind a proxy.
 
-use std::error::Error as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -26,7 +25,6 @@ use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
-use crate::concurrency::lock;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{MachineProposeResponse, MachineSubmitRequest, ReadAt};
@@ -362,24 +360,14 @@ impl Client {
     }
 }
 
-/// A unary call that takes its message back after a failure, unless the connection has taken it. At a GOAWAY, hyper
-/// drops the request that waits for a free stream, with an error that a sent one can have too.
+/// The generated client would report a channel that is not ready as an unknown outcome.
 async fn submit(channel: Channel, request: Request<MachineSubmitRequest>) -> MachineResult {
-    let not_sent = |why: String| Status::from_error(Box::new(ConnectError(why.into())));
-    let request = request.map(|message| Arc::new(Mutex::new(Some(message))));
-    let unsent = Arc::clone(request.get_ref());
-    let request = request.map(|message| std::iter::from_fn(move || lock(&message).take()));
-
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
-    grpc.ready().await.map_err(|error| not_sent(error.to_string()))?;
+    grpc.ready().await.map_err(|error| Status::from_error(Box::new(ConnectError(error.into()))))?;
+
     let path = PathAndQuery::from_static("/conveyor.raft.v1.MachineCommands/Submit");
-    let called = grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
-    let (metadata, MachineProposeResponse { response, index }, _) = match called.await {
-        Err(status) if status.source().is_some() && lock(&unsent).take().is_some() => {
-            return Err(not_sent(status.message().to_owned()));
-        }
-        answer => answer?.into_parts(),
-    };
+    let called = grpc.unary(request, path, ProstCodec::default()).await?;
+    let (metadata, MachineProposeResponse { response, index }, _) = called.into_parts();
     Ok(MachineAnswer {
         data: response,
         at: ReadAt { index, ..Default::default() },

@@ -1,13 +1,13 @@
 //! The runtime of a command, on a machine that may allow fewer threads than it has cores.
 
+use std::io::ErrorKind;
 use std::num::NonZero;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::RwLock;
 use std::thread;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::server::failure::{Context, Failure};
+use crate::server::failure::Failure;
 
 /// The workers take one in this many of the threads that can be started. The node needs threads of its own, and so do
 /// blocking work, the host, and a health check in the same container.
@@ -27,16 +27,13 @@ pub(super) fn start(wanted: usize) -> Result<Runtime, Failure> {
     if workers == 0 {
         return Err(Failure::new(NO_THREADS));
     }
-    let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(workers).enable_all();
-    // Another process may take the threads first. Tokio then panics, and while it unwinds it waits for ever for the
-    // workers that it has started, unless it is called from within a runtime.
-    let outer = Builder::new_current_thread().build();
-    let built = outer
-        .context("cannot start the runtime")?
-        .block_on(async { catch_unwind(AssertUnwindSafe(|| builder.build())) });
-    let built = built.map_err(|_| Failure::new(NO_THREADS))?;
-    built.context("cannot start the runtime")
+
+    // Another process may take the threads first.
+    let built = Builder::new_multi_thread().worker_threads(workers).enable_all().build();
+    built.map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock => Failure::new(NO_THREADS),
+        _ => Failure::new(format!("cannot start the runtime: {error}")),
+    })
 }
 
 /// How many threads can be started, up to `most`. Only trying tells, since there are several kinds of limits, and
