@@ -186,8 +186,7 @@ fn client_config(folder: &Path) -> Arc<ClientConfig> {
     let key = PrivateKeyDer::from_pem_file(folder.join("certs/clients/fleet.key"));
     let mut roots = RootCertStore::empty();
     roots.add(certificate("certs/client-ca.pem")).expect("a CA");
-    #[allow(deprecated, reason = "since rustls 0.23.48")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let chain = vec![certificate("certs/clients/fleet.pem")];
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use super::{BackupId, BackupInfo, BackupLimits, BackupStore, Job, Sum};
 use crate::types::{ClusterId, LogId};

@@ -1,4 +1,4 @@
-//! TLS of the client edge: TLS 1.3 with ring on both ends, clients verified against the client CA.
+//! TLS of the client edge: TLS 1.3 on both ends, clients verified against the client CA.
 //!
 //! Set up here rather than through tonic, whose own TLS installs a process-wide crypto provider.
 

@@ -140,6 +140,8 @@ struct Live {
     stranger: UdpSocket,
     /// The first datagram of a dialer, which any acceptor can decrypt.
     first: Vec<u8>,
+    /// The rest of its ClientHello, whose post-quantum key share is too long for one datagram.
+    second: Vec<u8>,
 }
 
 /// Longer than a healthy link needs on a slow machine.
@@ -208,14 +210,21 @@ impl Live {
         let one = at(1, node.local_addr());
         peer.set_peers(&[one.clone(), at(3, own)]);
         stranger.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
-        let mut first = vec![0; 2048];
-        let len = stranger.recv(&mut first).map_err(text)?;
-        first.truncate(len);
+        let receive = || {
+            let mut datagram = [0; 2048];
+            stranger.recv(&mut datagram).map(|len| datagram[..len].to_vec()).map_err(text)
+        };
+        let first = receive()?;
+        // Several connections are dialled at once. Their ids follow the version.
+        let mut second = receive()?;
+        while second.get(5..14) != first.get(5..14) {
+            second = receive()?;
+        }
 
         peer.set_peers(std::slice::from_ref(&one));
         let up = streams.recv_timeout(TIMEOUT);
         let epoch = up.map_err(text)?.ok_or("it is not up")?;
-        Ok(Self { node, peer, epoch, seq: 0, beats, streams, at: one, stranger, first })
+        Ok(Self { node, peer, epoch, seq: 0, beats, streams, at: one, stranger, first, second })
     }
 
     /// Has the peer close its connections and dial again.
@@ -287,14 +296,17 @@ pub fn datagrams(bytes: &[u8]) -> Result<(), String> {
             datagram.resize(1200.max(datagram.len()), 0);
         }
 
-        live.stranger.send_to(&datagram, live.node.local_addr()).map_err(|error| error.to_string())?;
+        live.stranger.send_to(&datagram, live.node.local_addr()).map_err(text)?;
+        if what & 1 != 0 {
+            live.stranger.send_to(&live.second, live.node.local_addr()).map_err(text)?;
+        }
     }
     live.check()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::limits::HELLO_TIMEOUT;
+    use super::super::limits::HELLO_TIMEOUT_MAX;
     use super::*;
     use crate::types::random::Random;
 
@@ -365,7 +377,7 @@ mod tests {
 
         // A handshake that begins and times out must not affect others.
         datagrams(&[1, 0]).expect("holds");
-        std::thread::sleep(HELLO_TIMEOUT + Duration::from_millis(500));
+        std::thread::sleep(HELLO_TIMEOUT_MAX + Duration::from_millis(500));
         let mut live = lock(live().expect("up"));
         live.dial_anew().expect("who dials gets in");
         live.check().expect("and is heard");

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{cipher_suite, kx_group};
+use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider, kx_group};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -88,11 +88,10 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The provider that all of TLS here uses. It names the groups, because a handshake's cost depends on the first, and
-/// rustls has changed its own order before.
-#[allow(deprecated, reason = "rustls 0.23.48 deprecates it for its lack of post-quantum algorithms")]
+/// rustls has changed its own order before. The share of the hybrid also serves a peer that has only X25519.
 pub(crate) fn base_provider() -> CryptoProvider {
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() }
+    let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    CryptoProvider { kx_groups, ..default_provider() }
 }
 
 #[cfg(any(target_arch = "x86_64", target_arch = "x86"))]
@@ -298,15 +297,15 @@ impl ClientCertVerifier for PeerVerifier {
 
 #[cfg(test)]
 mod tests {
-    use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+    use rustls::NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1};
 
     use super::*;
 
     #[test]
-    fn the_cheapest_key_exchange_comes_first_for_peers_and_for_clients() {
+    fn a_cheap_post_quantum_key_exchange_comes_first_for_peers_and_for_clients() {
         for provider in [&*provider(), &base_provider()] {
             let groups = Vec::from_iter(provider.kx_groups.iter().map(|group| group.name()));
-            assert_eq!(groups, [X25519, secp256r1, secp384r1]);
+            assert_eq!(groups, [X25519MLKEM768, X25519, secp256r1, secp384r1]);
         }
     }
 }

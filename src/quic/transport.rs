@@ -517,7 +517,7 @@ pub(super) fn new_endpoint(
         getrandom::fill(&mut reset_key).map_err(io::Error::other)?;
     }
 
-    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key);
+    let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &reset_key);
     // Derived from the same secret: with a random key, quinn would drop packets for the previous
     // process instead of answering with a stateless reset.
     let mut signature = [0; 32];

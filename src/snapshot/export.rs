@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use super::file::{self, BorrowingPace, CHUNK, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
 use super::folder::{EXPORTED, StoredSnapshot};

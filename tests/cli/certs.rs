@@ -191,7 +191,7 @@ fn show_prints_identity_expiry_and_problems() {
     assert_eq!(peer["issuer"], "test peer CA");
     assert_eq!(peer["serial"].as_str().map(str::len), Some(32));
     let der = CertificateDer::from_pem_slice(dir.text("node-1/peer.pem").as_bytes()).expect("PEM");
-    let digest = ring::digest::digest(&ring::digest::SHA256, &der);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &der);
     let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(peer["sha256"], hex);
     let table = dir.ok(&["show"]);

@@ -78,7 +78,7 @@ async fn a_backup_restores_the_same_state() {
     assert!(last.ends_with(&[true]) && !last[..last.len() - 1].contains(&true));
     let file = joined(&got);
     assert_eq!(file.len() as u64, made.size_bytes);
-    let sha256 = ring::digest::digest(&ring::digest::SHA256, &file);
+    let sha256 = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &file);
     assert_eq!(got[0].sha256, sha256.as_ref());
 
     let scratch = RouterStateMachine::new();

@@ -146,7 +146,7 @@ async fn a_stalled_upload_ends_and_the_next_call_resumes_it() {
 
 fn chunk(id: &str, file: &[u8], at: usize, sum_of: &[u8]) -> SnapshotChunk {
     let data = &file[at..file.len().min(at + CHUNK)];
-    let sha256 = ring::digest::digest(&ring::digest::SHA256, sum_of);
+    let sha256 = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, sum_of);
     SnapshotChunk {
         snapshot_id: id.into(),
         offset: at as u64,

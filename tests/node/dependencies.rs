@@ -46,7 +46,7 @@ fn the_default_features_build_both() {
 #[test]
 fn no_second_tls_provider_is_built() {
     let all = tree(&["--all-features"]);
-    for unwanted in ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls"] {
+    for unwanted in ["ring", "openssl-sys", "native-tls"] {
         assert!(!all.contains(unwanted), "{unwanted} is in {all:?}");
     }
 }

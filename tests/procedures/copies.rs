@@ -287,7 +287,7 @@ async fn upload(client: &mut BackupClient<Channel>, file: &Path) -> Result<(), S
     let chunk = SnapshotChunk {
         snapshot_id: "uploaded".into(),
         total_size: data.len() as u64,
-        sha256: ring::digest::digest(&ring::digest::SHA256, &data).as_ref().into(),
+        sha256: aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &data).as_ref().into(),
         crc32: crc32fast::hash(&data),
         is_last: true,
         offset: 0,

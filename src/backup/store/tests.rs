@@ -57,7 +57,7 @@ fn what_is_written_is_read_back() {
     while (whole.len() as u64) < size {
         whole.extend(reader.chunk(whole.len() as u64, BUFFER).expect("chunk"));
     }
-    let digest = ring::digest::digest(&SHA256, &whole);
+    let digest = aws_lc_rs::digest::digest(&SHA256, &whole);
     assert_eq!(digest.as_ref(), reader.sha256());
     assert!(reader.chunk(size + 1, 10).expect("beyond").is_empty());
     assert_eq!(whole[HEAD_LEN..], body);

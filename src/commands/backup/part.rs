@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Seek};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use ring::digest::{Context as Hash, SHA256};
+use aws_lc_rs::digest::{Context as Hash, SHA256};
 
 use crate::commands::output::note;
 use crate::os::naming::{rename_new, sync_names};
@@ -163,7 +163,7 @@ mod tests {
 
     fn finish(mut part: Part, from: usize, out: &Path) -> Result<(), Failure> {
         part.file.write_all(&WHOLE[from..]).expect("written");
-        part.finish(out, ring::digest::digest(&SHA256, &WHOLE).as_ref())
+        part.finish(out, aws_lc_rs::digest::digest(&SHA256, &WHOLE).as_ref())
     }
 
     #[test]

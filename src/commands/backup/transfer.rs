@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use ring::digest::{Context as Hash, SHA256};
+use aws_lc_rs::digest::{Context as Hash, SHA256};
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -10,8 +10,8 @@
 
 use std::sync::{PoisonError, RwLock};
 
-use ring::aead::quic::{AES_256, HeaderProtectionKey};
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::aead::quic::{AES_256, HeaderProtectionKey};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::quic::Secret;
 use crate::types::LogIndex;
@@ -21,7 +21,7 @@ const ROUNDS: u8 = 10;
 
 /// Translates between the indexes of sessions and the IDs that their callers know. Callers without a name count as one.
 pub(crate) struct SessionIds {
-    /// The mask of such a key is the start of one AES block (RFC 9001, section 5.4.3). Ring has no other plain AES.
+    /// The mask of such a key is the start of one AES block (RFC 9001, section 5.4.3).
     key: RwLock<HeaderProtectionKey>,
 }
 

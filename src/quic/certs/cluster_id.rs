@@ -1,6 +1,6 @@
 //! The id of a cluster that is known by its name.
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 
 use super::CertsError;
 use crate::quic::identity::is_name;

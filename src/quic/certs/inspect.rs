@@ -137,7 +137,7 @@ fn inspect(der: &CertificateDer<'_>, name: &str, stem: &'static str) -> Option<C
     let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
     let identity = Identity::of_certificate(der).ok();
     let subject = common_name(parsed.subject());
-    let digest = ring::digest::digest(&ring::digest::SHA256, der);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, der);
     let (signer, key_id) = key_ids(&parsed);
 
     Some(CertificateInfo {

@@ -233,7 +233,7 @@ fn keep_old(dir: &Path, key: &Path, name: &str) -> Result<(), CertsError> {
 }
 
 fn short_name(key: &Path) -> Result<String, CertsError> {
-    let digest = ring::digest::digest(&ring::digest::SHA256, read_text(key.to_owned())?.as_bytes());
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, read_text(key.to_owned())?.as_bytes());
     Ok(HEXLOWER.encode(digest.as_ref()).chars().take(8).collect())
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use ring::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 
 use super::cluster_id::cluster_id;
 use super::directory::{sync_dir, write_new};
@@ -143,7 +143,7 @@ impl Secret {
 
     /// The key that binds sessions to their callers. It comes from the first secret.
     #[cfg(feature = "grpc")]
-    pub(crate) fn session_key(&self) -> ring::hkdf::Prk {
+    pub(crate) fn session_key(&self) -> aws_lc_rs::hkdf::Prk {
         Salt::new(HKDF_SHA256, b"conveyor-raft sessions 1").extract(&self.issuing)
     }
 

@@ -312,7 +312,7 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
         (|_| (), Some(600), 200),
     ];
     let mut nodes = Scripted::start(1);
-    let sha256 = ring::digest::digest(&ring::digest::SHA256, &BACKUP).as_ref().to_vec();
+    let sha256 = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &BACKUP).as_ref().to_vec();
     let mut same = proto::GetUploadResponse { received: 600, total_size: 1000, sha256, ..Default::default() };
     let (taken, ()) = join!(upload(&nodes).1, async {
         let mut asking = nodes.call("GetUpload").await;

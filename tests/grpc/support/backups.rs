@@ -55,7 +55,7 @@ pub(crate) async fn fetched(client: &mut BackupClient<Channel>, id: &str) -> Vec
 }
 
 pub(crate) fn chunks(id: &str, bytes: &[u8]) -> Vec<SnapshotChunk> {
-    let sha256 = ring::digest::digest(&ring::digest::SHA256, bytes);
+    let sha256 = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     let last = bytes.len().div_ceil(CHUNK).max(1) - 1;
     let mut chunks: Vec<_> = (0..=last)
         .map(|n| {

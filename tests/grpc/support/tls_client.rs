@@ -43,8 +43,7 @@ pub(crate) async fn channel(
     let mut roots = RootCertStore::empty();
     let ca = CertificateDer::from_pem_slice(certs.ca.client_ca().cert.as_bytes()).expect("CA");
     roots.add(ca).expect("CA");
-    #[allow(deprecated, reason = "since rustls 0.23.48")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("TLS 1.3")

@@ -33,9 +33,8 @@ pub(crate) fn parts(pair: &PemPair) -> (Vec<CertificateDer<'static>>, PrivateKey
     (vec![cert], key)
 }
 
-#[allow(deprecated, reason = "since rustls 0.23.48")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// TLS settings of a hand-made dialer.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -29,10 +29,9 @@ pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsCon
 
 /// For the bench's own transport, with the cipher that conveyor-raft uses.
 pub(crate) fn ends(made: &GeneratedCerts) -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
-    #[allow(deprecated, reason = "since rustls 0.23.48")]
     let provider = Arc::new(CryptoProvider {
-        cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
-        ..ring::default_provider()
+        cipher_suites: vec![aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256],
+        ..aws_lc_rs::default_provider()
     });
     let mut roots = RootCertStore::empty();
     let own = &made.nodes[0].edge;

@@ -3,7 +3,7 @@
 use std::io::{self, Seek, Write};
 use std::sync::Arc;
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
