@@ -10,6 +10,7 @@ use jiff::Timestamp;
 
 use crate::commands::msgpack;
 use crate::commands::output::{self, FormatArgs, count, note, say};
+use crate::core::{Configuration, Versions};
 use crate::node::decode_command;
 use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::router::{RouterCommand, RouterStateMachine};
@@ -172,13 +173,22 @@ fn json_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String 
         if let Some(form) = args.payloads {
             value["payload"] = preview(entry.payload, form, args.preview).into();
         }
-        if let Some(command) = command(entry).filter(|_| knows_router) {
+        if let Some(versions) = versions(entry) {
+            value["feature_level"] = versions.level.into();
+            value["machine_version"] = versions.machine.into();
+        } else if let Some(command) = command(entry).filter(|_| knows_router) {
             value["command"] = serde_json::to_value(command).unwrap_or_default();
         } else if let Some(command) = serde_command(entry) {
             value["command"] = command;
         }
     }
     output::document(value).to_string()
+}
+
+/// The versions of the cluster, if the entry is a configuration.
+fn versions(entry: &EntryItem<'_>) -> Option<Versions> {
+    let payload = (entry.kind == "configuration").then_some(entry.payload)?;
+    Some(Configuration::decode(payload).ok()?.versions())
 }
 
 /// None for other entries, and for commands of another state machine or a newer release.
@@ -291,7 +301,7 @@ fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, knows_router: bool) -> 
 
     let payload = match args.payloads {
         Some(form) => Some(preview(entry.payload, form, args.preview)),
-        None => command_text(entry, knows_router),
+        None => versions(entry).map(|versions| versions.to_string()).or_else(|| command_text(entry, knows_router)),
     };
     let payload = payload.map_or(String::new(), |text| format!("  {text}"));
 

@@ -1,6 +1,6 @@
 //! Pure functions that apply changes to a configuration, for [`membership`](super::membership).
 
-use super::configuration::{Configuration, LARGE_COMMANDS_LEVEL, MemberInfo, Promotion};
+use super::configuration::{Configuration, MemberInfo, Promotion};
 use crate::types::{LogIndex, MAX_CONFIGURATION, NodeId, ReplicaId};
 
 /// One change of the members. Several can be made in one step.
@@ -133,16 +133,7 @@ impl Configuration {
         if self.members().any(|member| member.replica == new.replica) {
             return Err("that data directory is a member already");
         }
-        if self.versions().has_large_commands() && new.features.1 < LARGE_COMMANDS_LEVEL {
-            return Err(
-                "the cluster takes large commands, and that node has not connected with the setting `large_commands`; \
-                 start it with the setting, and with the members in its list",
-            );
-        }
-        // An older release could not read the configuration.
-        if new.features.1 < self.versions().level {
-            return Err("its release does not know the cluster's feature level; use a newer one");
-        }
+        self.check_levels_of(new)?;
 
         self.learners.push(new.clone());
         Ok(())

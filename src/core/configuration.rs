@@ -6,11 +6,13 @@
 use crate::types::{Incarnation, LogIndex, NodeId, ReplicaId};
 
 /// The lowest feature level of this release, and the one that a node *offers* by default.
-pub(crate) const FEATURES: (u32, u32) = (1, 3);
-/// The level from which on the log may have large commands. Only a node with that setting offers it.
-pub(crate) const LARGE_COMMANDS_LEVEL: u32 = 4;
+pub(crate) const FEATURES: (u32, u32) = (1, LEVEL_5);
+/// The first level at which the log may have large commands. Only a node with that setting offers such a level.
+pub(super) const LARGE_COMMANDS_LEVEL: u32 = 4;
+/// The level of this release's new formats. Level 6 has them too, and large commands besides.
+pub(crate) const LEVEL_5: u32 = 5;
 /// The highest level whose entries, snapshots and backups this release *reads*, whatever a node offers.
-pub(crate) const READ_LEVEL: u32 = LARGE_COMMANDS_LEVEL;
+pub(crate) const READ_LEVEL: u32 = FEATURES.1 + 1;
 
 /// One member. The default has the feature levels of this release with default settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,9 @@
 //! machine runs, and has applied what the leader's log held when the member connected. That goal stays fixed, so it is
 //! reached under load. Every release reports both facts in its answers to heartbeats.
 //!
+//! Large commands depend on a setting and not on the release. So from level 3 on, levels come in pairs: an even one is
+//! the odd one before it with large commands. Level 5 therefore does not cover level 4, and both lead to level 6.
+//!
 //! Hellos, configurations and backups have one `u32` for all this. Earlier releases read it as a feature level, so they
 //! refuse a cluster whose state machine is beyond version 1.
 //!
@@ -19,7 +22,8 @@
 
 use std::fmt;
 
-use super::{Configuration, LARGE_COMMANDS_LEVEL, Output, RaftCore, ReplicaState};
+use super::configuration::{LARGE_COMMANDS_LEVEL, MemberInfo};
+use super::{Configuration, LEVEL_5, Output, RaftCore, ReplicaState};
 use crate::types::{Micros, NodeId, ReplicaId};
 
 const HOLDS: u32 = 1 << 15;
@@ -42,30 +46,47 @@ impl Versions {
         self.level | u32::from(self.machine.saturating_sub(1)) << 16
     }
 
+    #[inline]
     pub(crate) fn has_large_commands(self) -> bool {
-        self.level >= LARGE_COMMANDS_LEVEL
+        self.level >= LARGE_COMMANDS_LEVEL && self.level.is_multiple_of(2)
     }
 
-    /// Whether neither number is below that of `other`.
+    /// These versions with large commands, or without them.
+    pub(crate) fn with_large_commands(self, has_them: bool) -> Self {
+        let without = self.level - u32::from(self.has_large_commands());
+        let level = if has_them { LARGE_COMMANDS_LEVEL.max(without + 1) } else { without };
+        Self { level, ..self }
+    }
+
+    /// The part of the level that depends on the release alone.
+    fn release_level(self) -> u32 {
+        self.with_large_commands(false).level
+    }
+
+    /// Whether these versions allow all that `other` does.
     pub(crate) fn covers(self, other: Self) -> bool {
         self.lowest(other) == other
     }
 
     pub(crate) fn lowest(self, other: Self) -> Self {
-        Self { level: self.level.min(other.level), machine: self.machine.min(other.machine) }
+        let level = self.release_level().min(other.release_level());
+        let common = Self { level, machine: self.machine.min(other.machine) };
+        common.with_large_commands(self.has_large_commands() && other.has_large_commands())
     }
 
     pub(crate) fn highest(self, other: Self) -> Self {
-        Self { level: self.level.max(other.level), machine: self.machine.max(other.machine) }
+        let level = self.release_level().max(other.release_level());
+        let joint = Self { level, machine: self.machine.max(other.machine) };
+        joint.with_large_commands(self.has_large_commands() || other.has_large_commands())
     }
 
     /// Checks that a program which supports up to `known` is not too old for these versions.
     pub(crate) fn check(self, known: Self) -> Result<(), Unsupported> {
-        if self.level > known.level {
-            return Err(match self.level {
-                LARGE_COMMANDS_LEVEL => Unsupported::LargeCommands,
-                level => Unsupported::Level(level, known.level),
-            });
+        if self.release_level() > known.release_level() {
+            return Err(Unsupported::Level(self.level, known.level));
+        }
+        if self.has_large_commands() && !known.has_large_commands() {
+            return Err(Unsupported::LargeCommands(self.level));
         }
         if self.machine > known.machine {
             return Err(Unsupported::Newer(self.machine, known.machine));
@@ -100,6 +121,18 @@ impl Support {
     }
 }
 
+/// Splits a packed offer into what a node of 0.2.0 may be told, and whether level 5 is offered as well. That release
+/// compares levels as numbers, so it would take level 5 for an offer of large commands.
+pub(crate) fn split_offer(word: u32) -> (u32, bool) {
+    let has_level_5 = Versions::unpack(word).release_level() == LEVEL_5;
+    (word - 2 * u32::from(has_level_5), has_level_5)
+}
+
+/// The inverse of [`split_offer`].
+pub(crate) fn join_offer(word: u32, has_level_5: bool) -> u32 {
+    word + 2 * u32::from(has_level_5 && Versions::unpack(word).release_level() == LEVEL_5 - 2)
+}
+
 /// Why a member's state machine keeps the versions from rising.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unproven {
@@ -118,10 +151,10 @@ pub(crate) enum Unsupported {
     )]
     Level(u32, u32),
     #[error(
-        "the cluster is at feature level 4, which allows commands above 2 MiB and cannot be left: \
+        "the cluster is at feature level {0}, which allows commands above 2 MiB and cannot be left: \
          start this node with the setting `large_commands`"
     )]
-    LargeCommands,
+    LargeCommands(u32),
     #[error(
         "the cluster is at version {0} of the state machine, and this program supports versions up to {1}: \
          use a newer program, which supports version {0}"
@@ -139,10 +172,9 @@ impl Unsupported {
     /// committed, and to follow one that is not would end the way back for nothing.
     pub(crate) fn in_logs_of(self, peers: impl IntoIterator<Item = NodeId>) -> String {
         let (found, cure) = match self {
-            Self::LargeCommands => (
-                format!("feature level {LARGE_COMMANDS_LEVEL}"),
-                "start this node with the setting `large_commands`".to_owned(),
-            ),
+            Self::LargeCommands(level) => {
+                (format!("feature level {level}"), "start this node with the setting `large_commands`".to_owned())
+            }
             Self::Level(level, _) => {
                 (format!("feature level {level}"), format!("use a newer release, which knows level {level}"))
             }
@@ -164,6 +196,22 @@ impl Unsupported {
 impl Configuration {
     pub(crate) fn versions(&self) -> Versions {
         Versions::unpack(self.feature_level)
+    }
+
+    /// Refuses a new member that does not offer the cluster's feature level.
+    pub(super) fn check_levels_of(&self, new: &MemberInfo) -> Result<(), &'static str> {
+        let offered = Versions::unpack(new.features.1);
+        if self.versions().has_large_commands() && !offered.has_large_commands() {
+            return Err(
+                "the cluster takes large commands, and that node has not connected with the setting `large_commands`; \
+                 start it with the setting, and with the members in its list",
+            );
+        }
+        // An older release could not read the configuration.
+        if !offered.covers(Versions::unpack(self.versions().level)) {
+            return Err("its release does not know the cluster's feature level; use a newer one");
+        }
+        Ok(())
     }
 }
 

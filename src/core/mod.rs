@@ -132,11 +132,11 @@ use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, Repl
 #[cfg(feature = "grpc")]
 pub(crate) use advice::REMOVED;
 use bootstrap::Bootstrap;
-pub(crate) use configuration::{FEATURES, LARGE_COMMANDS_LEVEL, READ_LEVEL};
+pub(crate) use configuration::{FEATURES, LEVEL_5, READ_LEVEL};
 use digests::Digests;
 pub(crate) use digests::digests_conflict;
 use election::Campaign;
-pub(crate) use features::{Support, Unproven, Unsupported, Versions};
+pub(crate) use features::{Support, Unproven, Unsupported, Versions, join_offer, split_offer};
 use handover::Handover;
 pub(crate) use handover::{Fitness, SLOW_COOLDOWN, Slowness};
 pub(crate) use observation::Sending;

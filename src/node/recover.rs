@@ -301,7 +301,9 @@ fn apply(
     entry: &Entry,
 ) -> Result<(), ApplyError> {
     let index = entry.id.index;
-    if skipped.binary_search(&index).is_err() {
+    if skipped.binary_search(&index).is_ok() {
+        replica.state().skip(&entry.into());
+    } else {
         let before_us = at.1;
         let applied = catch_unwind(AssertUnwindSafe(|| replica.replay(entry.into(), before_us)));
         let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));

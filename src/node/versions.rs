@@ -1,7 +1,7 @@
 //! Which versions a state machine supports, and what keeps a cluster from rising to newer ones.
 
 use super::panics::guarded;
-use crate::core::{Configuration, FEATURES, LARGE_COMMANDS_LEVEL, RaftCore, Support, Unproven, Versions};
+use crate::core::{Configuration, RaftCore, Support, Unproven, Versions};
 use crate::proto::{MemberVersions, UpgradeStatus};
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{Micros, NodeId};
@@ -64,12 +64,8 @@ impl MemberSupport {
 
     /// Names the members that do not support `wanted`.
     pub(crate) fn behind(&self, wanted: Versions) -> Option<String> {
-        let mut of_program = wanted;
-        let mut lacking = None;
-        if wanted.level == LARGE_COMMANDS_LEVEL {
-            of_program.level = FEATURES.1;
-            lacking = self.without_large_commands();
-        }
+        let of_program = wanted.with_large_commands(false);
+        let lacking = self.without_large_commands().filter(|_| wanted.has_large_commands());
         let older =
             self.name(["runs", "run"], |support| support.is_some_and(|support| !support.newest.covers(of_program)));
         joined([older.map(|named| named + " an older program"), lacking])

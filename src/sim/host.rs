@@ -10,7 +10,7 @@ use super::limits::Limits;
 use super::network::{Endpoint, Network};
 use super::plan::Rates;
 use crate::concurrency::lock;
-use crate::core::{BootstrapMembers, LARGE_COMMANDS_LEVEL, RaftRole, Settings};
+use crate::core::{BootstrapMembers, RaftRole, Settings, Versions};
 use crate::network::{LocalFacts, PeerAddress};
 use crate::node::SnapshotCounters;
 use crate::node::apply::applier::{Applier, ApplyJob};
@@ -375,7 +375,7 @@ impl NodeParts {
             snapshots: snapshot_options(rates),
             digest_every: Some(DIGEST_EVERY),
             hand_over_when_slow: rates.hand_over_when_slow > 0,
-            large_commands: self.knows_level >= LARGE_COMMANDS_LEVEL,
+            large_commands: Versions::unpack(self.knows_level).has_large_commands(),
             ..NodeOptions::default()
         };
         let parts = ContextParts { inbox, ..ContextParts::default() };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::workload::{DEFAULT_COMMAND_BYTES, Workload};
 use crate::config::limits::{MAX_COMMAND, MAX_LARGE_COMMAND};
-use crate::core::LARGE_COMMANDS_LEVEL;
+use crate::core::{FEATURES, Versions};
 use crate::node::proposal::envelope::{self, InSession};
 use crate::state_machine::StateMachine;
 use crate::wal::LogOptions;
@@ -27,12 +27,12 @@ impl Limits {
 
     /// The feature level that an upgraded node offers. With large commands, an upgrade turns their setting on.
     pub(crate) fn new_level(self) -> u32 {
-        if self.has_large_commands() { LARGE_COMMANDS_LEVEL } else { 2 }
+        Versions::unpack(FEATURES.1).with_large_commands(self.has_large_commands()).level
     }
 
     /// The feature level that a node offers before its upgrade.
     pub(crate) fn old_level(self) -> u32 {
-        self.new_level() - 1
+        if self.has_large_commands() { FEATURES.1 } else { FEATURES.1 - 2 }
     }
 
     /// How much larger than by default an entry may be, in whole pages.

@@ -356,8 +356,8 @@ fn a_cluster_rolls_from_one_release_to_the_next() {
         let configuration = world.invariants.committed_configuration();
         configuration.map_or(0, |(_, configuration)| configuration.feature_level)
     };
-    assert_eq!(world.run(3_500_000, |world| level(world) == 2), Ok(false));
-    assert_eq!(world.run(3_990_000, |world| level(world) == 2), Ok(true));
+    assert_eq!(world.run(3_500_000, |world| level(world) == 5), Ok(false));
+    assert_eq!(world.run(3_990_000, |world| level(world) == 5), Ok(true));
     let report = run_plan(LedgerWorkload, &plan);
     assert_eq!(report.faults.of(FaultKind::Upgrade), 4);
 }

@@ -77,11 +77,7 @@ impl<W: Workload> World<W> {
         let all = nodes + plan.spares as NodeId;
         let limits = Limits::of(&workload);
         let upgrades = |strike: &Strike| strike.fault == FaultKind::Upgrade;
-        let level = if limits.has_large_commands() && !plan.strikes.iter().any(upgrades) {
-            limits.new_level()
-        } else {
-            limits.old_level()
-        };
+        let level = if plan.strikes.iter().any(upgrades) { limits.old_level() } else { limits.new_level() };
 
         let mut world = Self {
             limits,

@@ -7,6 +7,7 @@ use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::Extensions;
+use crate::core::{join_offer, split_offer};
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::{ClusterId, Incarnation, NodeId};
 
@@ -22,6 +23,8 @@ const EXTENSION_FORWARD_BATCHES: u8 = 2;
 /// It is among the extensions, because 0.1.13 refuses a hello with an unknown flag.
 const ABSTAINS: u8 = 4;
 const EXTENSION_FORWARD_RUNS: u8 = 8;
+/// See [`split_offer`].
+const OFFERS_LEVEL_5: u8 = 16;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -156,7 +159,7 @@ impl Hello {
                 abstains: bits & ABSTAINS != 0,
                 repairing: raw.flags & FLAG_REPAIRING != 0,
                 genesis: Incarnation(raw.genesis),
-                knows_level: raw.feature_supported.get(),
+                knows_level: join_offer(raw.feature_supported.get(), bits & OFFERS_LEVEL_5 != 0),
                 needs_level: raw.feature_required.get(),
                 meta_seq: raw.meta_seq.get(),
                 peer_address,
@@ -176,10 +179,12 @@ impl Hello {
         let (peer, client) =
             if addresses_fit(facts) { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
         let len = size_of::<Raw>() + 4 + peer.len() + client.len();
+        let (offer, offers_level_5) = split_offer(facts.knows_level);
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
             | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES)
             | (u8::from(self.extensions.forward_runs) * EXTENSION_FORWARD_RUNS)
-            | (u8::from(facts.abstains) * ABSTAINS);
+            | (u8::from(facts.abstains) * ABSTAINS)
+            | (u8::from(offers_level_5) * OFFERS_LEVEL_5);
         let extensions = (bits != 0 && extensions_fit(facts)).then_some(bits);
         let len = len + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
@@ -191,7 +196,7 @@ impl Hello {
             proto_max: U16::new(self.proto_max),
             class: self.class as u8,
             flags,
-            feature_supported: U32::new(facts.knows_level),
+            feature_supported: U32::new(offer),
             feature_required: U32::new(facts.needs_level),
             cluster: self.cluster.0,
             node: U64::new(self.node),

@@ -201,7 +201,7 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
     until("version 3", || new.nodes().iter().all(risen)).await;
     new.propose(2).await.expect("applied");
     assert_eq!(new.assert_converged_by(Vec::clone).await, [1, 1, 20, 30, 2]);
-    assert_eq!(new.node(1).status().feature_level, 3);
+    assert_eq!(new.node(1).status().feature_level, 5);
 }
 
 #[tokio::test]

@@ -153,7 +153,7 @@ impl Service {
 
         self.start(3, true);
         for node in 1..=3 {
-            self.await_status(node, |status| status["feature_level"] == 4);
+            self.await_status(node, |status| status["feature_level"] == 6);
             self.ask(node, "snapshot");
         }
         self.start(3, false);
@@ -200,7 +200,7 @@ impl Service {
     }
 }
 
-/// Checks that the first node of a restored or recovered cluster needs the setting, and is at level 4 from its start.
+/// Checks that the first node of a restored or recovered cluster needs the setting, and is at level 6 from its start.
 async fn assert_level_is_kept(places: &Places) {
     let start = |builder: NodeBuilder| builder.start(Machine::default(), places.cluster(1));
     let refused = start(builder(1).large_commands(false)).await;
@@ -267,8 +267,8 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
         Service { nodes, site }
     });
     let certs = new.site.path("certs").display().to_string();
-    for level in [3, 4] {
-        old.start(1, level == 4);
+    for level in [5, 6] {
+        old.start(1, level == 6);
         old.await_status(1, |status| status["feature_level"] == level);
         old.ask(1, &format!("backup create at-{level}"));
         old.ask(1, &format!("backup fetch at-{level} --out at-{level}"));
@@ -284,7 +284,7 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
             let output = program.output().expect("it runs");
             assert!(output.status.success(), "{command}: {}", stderr(&output));
             let said = stdout(&output);
-            assert_eq!(said.contains("large_commands = true"), level == 4, "{said}");
+            assert_eq!(said.contains("large_commands = true"), level == 6, "{said}");
         }
     }
 
@@ -292,7 +292,7 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
     let waiting = new.ask(1, "status");
     let cluster = waiting["cluster_id"].as_str().expect("a text");
     let restore = format!("backup restore-node large --cluster {cluster}");
-    let file = old.site.path("at-4");
+    let file = old.site.path("at-6");
     new.ask(1, &format!("backup upload {} --id large", file.display()));
     new.ask(1, "backup restore-node large --validate-only");
     let refusal = new.run(1, &restore).expect_err("it lacks the setting");
@@ -300,7 +300,7 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
     new.start(1, true);
     assert_eq!(new.ask(1, "status")["incarnation"], waiting["incarnation"]);
     new.run(1, &restore).expect("restored");
-    new.await_status(1, |status| status["feature_level"] == 4);
+    new.await_status(1, |status| status["feature_level"] == 6);
 }
 
 #[tokio::test]

@@ -100,5 +100,5 @@ async fn assert_has_large_commands(node: &RaftNode<InMemory<write_large::Texts>>
     let state = node.read(ReadConsistency::Linearizable).await;
     let commands: Vec<_> = (1..=write_large::COMMANDS).map(write_large::command).collect();
     assert!(state.expect("it leads").view.0 == commands, "the texts differ");
-    assert_eq!(node.status().feature_level, 4);
+    common::clusters::until("the rise from level 4", || node.status().feature_level == 6).await;
 }

@@ -1,4 +1,4 @@
-//! Writes a directory and a backup at feature level 4, with commands that only that level allows.
+//! Writes a directory and a backup with commands that only a feature level with large commands allows.
 //!
 //! `make` builds this as an example of that release, and runs it beside the release's program.
 

@@ -126,7 +126,7 @@ async fn only_its_owner_charges_an_account_on_any_path() -> Outcome {
     let _guard = waiting_guard();
     let server = funded(example::server(), "node.large_commands = true").await;
     let node = server.node().await;
-    until("large commands are allowed", || node.status().feature_level >= 4).await;
+    until("large commands are allowed", || node.status().feature_level == 6).await;
 
     for name in ["bob", "ann"] {
         let expected = |of_owner: Response| if name == "ann" { of_owner } else { Err(Refusal::NotYourAccount) };

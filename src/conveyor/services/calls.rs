@@ -24,6 +24,7 @@ use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserv
 use crate::grpc::status::{BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::node::handle::intake::Intake;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
+use crate::router::limits::FEATURE_LEVEL;
 use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine};
 use crate::types::{Limit, LogIndex};
 
@@ -156,7 +157,9 @@ impl Calls {
         if known >= needed {
             return Ok(true);
         }
-        let level = self.node.committed_level();
+
+        // Higher levels add nothing to the router's state.
+        let level = self.node.committed_level().min(FEATURE_LEVEL);
         if level > known && level > self.node.state().await.coordination.level_in_use() {
             let command = match level {
                 2 => RouterCommand::UseLevel2 {},

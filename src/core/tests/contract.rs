@@ -399,7 +399,7 @@ fn a_founded_configuration_has_its_feature_level() {
     one.time_out();
     let configuration = one.core.configuration().expect("founded");
     let member = &configuration.incoming[0];
-    assert_eq!((configuration.feature_level, member.features), (3, (1, 3)));
+    assert_eq!((configuration.feature_level, member.features), (5, (1, 5)));
     let addresses = (&*member.peer_address, &*member.client_endpoint);
     assert_eq!(addresses, ("one:1", "one:2"));
     assert_eq!(configuration.incoming.len(), voters(1).incoming.len());

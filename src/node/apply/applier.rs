@@ -300,6 +300,7 @@ impl<S: StateMachine> Applier<S> {
                     frozen: current.state.machine.freeze(),
                     sessions: current.state.sessions.clone(),
                     version: current.state.version,
+                    feature_level: current.state.level,
                 };
                 reply(frozen);
             }
@@ -598,7 +599,9 @@ impl<S: StateMachine> Applier<S> {
     fn apply_next(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), ApplyError> {
         let id = entry.id;
         let time_us = entry.time_us;
-        if !self.skips.contains(&id.index) {
+        if self.skips.contains(&id.index) {
+            current.state.skip(&entry);
+        } else {
             let copies = entry.kind == EntryKind::Command && self.policy.as_ref().is_some_and(CopyPolicy::expects_copy);
             let begun = copies.then(Instant::now);
             let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));

@@ -92,7 +92,9 @@ pub(super) fn rebuild<S: StateMachine>(
                     return Err(RebuildError::Cancelled);
                 }
                 let entry = following(current.at.index, entry)?;
-                if !skips.contains(&entry.id.index) {
+                if skips.contains(&entry.id.index) {
+                    current.state.skip(&entry);
+                } else {
                     // Watchers have had these changes.
                     let changes = &mut Changes::disabled();
                     let _ = current.state.apply(entry, current.time_us, changes)?;
@@ -126,6 +128,7 @@ fn restore<S: StateMachine>(
         with_second_pass(|_| state.machine.restore(&mut &bytes[..]))?;
         state.sessions = Sessions::new(state.sessions.limits);
         state.version = 1;
+        state.level = 0;
         current.at = LogId::default();
         current.time_us = 0;
     }

@@ -32,6 +32,8 @@ pub(crate) struct ReplicaState<S: ?Sized> {
     pub(crate) sessions: Sessions,
     /// The version that the state machine has been upgraded to.
     pub(crate) version: u16,
+    /// The feature level at the last applied entry, or 0 before the first.
+    pub(crate) level: u32,
     /// Records how far a state machine on disk has applied the log.
     pub(crate) progress: Progress,
     /// The size of the snapshot from which the state was last restored, or 0.
@@ -45,6 +47,11 @@ impl<S: DynMachine + ?Sized> ReplicaState<S> {
     pub(crate) fn digest(&self) -> u128 {
         replica_digest(self.machine.info(), self.machine.digest(), &self.sessions)
     }
+
+    /// Passes over an entry that is skipped. A rise still counts, as it does for a replica that starts behind it.
+    pub(crate) fn skip(&mut self, entry: &EntryRef<'_>) {
+        self.level = level_after(self.level, entry);
+    }
 }
 
 impl<S: StateMachine> ReplicaState<S> {
@@ -55,7 +62,8 @@ impl<S: StateMachine> ReplicaState<S> {
 
     /// Creates the state with other session limits, which all nodes have to share.
     pub(crate) fn with_limits(machine: S, limits: SessionLimits) -> Self {
-        Self { machine, sessions: Sessions::new(limits), version: 1, progress: Progress::default(), restored_bytes: 0 }
+        let sessions = Sessions::new(limits);
+        Self { machine, sessions, version: 1, level: 0, progress: Progress::default(), restored_bytes: 0 }
     }
 
     /// The state with the methods that need none of its types.
@@ -81,6 +89,7 @@ impl<S: StateMachine> ReplicaState<S> {
             changes.end();
         }
 
+        self.level = level_after(self.level, &entry);
         upgrade::<S>(&mut self.version, &entry, changes, |version, changes| {
             self.machine.upgrade(&context_of(&entry), version, changes);
             Ok(())
@@ -135,6 +144,7 @@ impl ReplicaState<dyn DynMachine> {
 
         self.sessions = table;
         self.version = versions.machine;
+        self.level = versions.level;
         self.restored_bytes = file.size().saturating_sub(len);
 
         let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
@@ -152,6 +162,12 @@ impl ReplicaState<dyn DynMachine> {
         }
         Ok(Ok(()))
     }
+}
+
+/// The feature level from an entry on, if it was `before` until then.
+#[inline]
+pub(super) fn level_after(before: u32, entry: &EntryRef<'_>) -> u32 {
+    if entry.kind == EntryKind::Configuration { versions_in(entry.payload).level } else { before }
 }
 
 /// If the entry raises the cluster above `version`, calls `step` for each version on the way.
@@ -278,6 +294,8 @@ pub struct FrozenState {
     pub frozen: Box<dyn Frozen>,
     /// The [version](StateMachine::VERSIONS) of the state.
     pub version: u16,
+    /// The feature level of the cluster at that entry.
+    pub feature_level: u32,
     /// The client sessions, which belong to this cluster.
     pub(crate) sessions: Sessions,
 }

@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::full_disk::describe;
 use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
-use super::replica_state::{ReplicaState, apply_entry, context_of, upgrade};
+use super::replica_state::{ReplicaState, apply_entry, context_of, level_after, upgrade};
 use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
@@ -92,7 +92,7 @@ impl ReplicaState<dyn DynMachine> {
             let why = format!("it belongs to replica {replica} of cluster {cluster}");
             return Err(refused(&why));
         }
-        self.version = versions_in(&self.progress.configuration.1).machine;
+        self.take_stored_versions();
 
         let folder = SnapshotFolder::new(log.files());
         let fits = |last: LogId| log.term(last.index) == Some(last.term);
@@ -144,8 +144,14 @@ impl ReplicaState<dyn DynMachine> {
             return Ok(None);
         };
         (self.progress, self.sessions) = found;
-        self.version = versions_in(&self.progress.configuration.1).machine;
+        self.take_stored_versions();
         Ok(Some(self.head()))
+    }
+
+    fn take_stored_versions(&mut self) {
+        let versions = versions_in(&self.progress.configuration.1);
+        self.version = versions.machine;
+        self.level = versions.level;
     }
 
     fn head(&self) -> SnapshotHead {
@@ -232,6 +238,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let mut progress = self.progress.clone();
         let mut sessions = self.sessions.clone();
         let mut version = self.version;
+        let mut level = self.level;
 
         let stopped = with_store(self.machine.disk_store(), |store| {
             let hooks = store.hooks();
@@ -241,6 +248,7 @@ impl<S: StateMachine> ReplicaState<S> {
             let done = store.transact(&mut |apply| {
                 for entry in entries {
                     let index = entry.id.index;
+                    level = level_after(level, entry);
                     if skips.contains(&index) {
                         progress.skipped.push(index);
                     } else {
@@ -278,6 +286,7 @@ impl<S: StateMachine> ReplicaState<S> {
         self.progress = progress;
         self.sessions = sessions;
         self.version = version;
+        self.level = level;
         Ok(())
     }
 }

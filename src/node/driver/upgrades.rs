@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Cause, Driver, Now};
-use crate::core::{Change, ChangeError, Input, LARGE_COMMANDS_LEVEL, RaftCore, Versions};
+use crate::core::{Change, ChangeError, Input, RaftCore, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::handle::members::member_info;
@@ -55,8 +55,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let knows_level = self.core.is_leader() || members.rules_out_large_commands(log_is_current);
         match self.core.configuration().map(|in_force| in_force.versions()) {
             Some(current) if knows_level && !current.has_large_commands() => {
-                let level = LARGE_COMMANDS_LEVEL;
-                let mut error = members.refusal(Versions { level, ..current }, current);
+                let mut error = members.refusal(current.with_large_commands(true), current);
                 error.why.insert_str(0, "a size above 2 MiB ");
                 error.into()
             }
@@ -105,11 +104,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         ForwardOutcome::Unknown { index: 0, term: 0 }
     }
 
-    /// Gives the nodes that are added the levels of their hellos, if this cluster may have large commands.
+    /// Gives the nodes that are added the levels of their hellos.
     pub(super) fn take_levels_from_hellos(&self, changes: &mut [Change]) {
-        if !self.context.options.large_commands {
-            return;
-        }
         for (who, facts) in self.network.blank_nodes() {
             let waits = member_info(who, &facts);
             changes.iter_mut().for_each(|change| change.take_features_of(&waits));
@@ -120,7 +116,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn lacks_hello(&self, changes: &[Change]) -> bool {
         let adds_unknown = |change: &Change| match change {
             Change::AddLearner(new) | Change::AddVoter(new) | Change::Replace { new, .. } => {
-                new.features.1 < LARGE_COMMANDS_LEVEL
+                !Versions::unpack(new.features.1).has_large_commands()
             }
             _ => false,
         };

@@ -28,7 +28,7 @@ impl<S> RaftNode<S> {
 
     /// The longest encoding of a command that this node's settings allow, also in a session: 2 MiB less 2 bytes, or
     /// 16 MiB with [`large_commands`](crate::NodeBuilder::large_commands). The cluster takes the latter once
-    /// [`upgrade_status`](Self::upgrade_status) shows feature level 4.
+    /// [`upgrade_status`](Self::upgrade_status) shows feature level 4 or 6.
     pub fn max_command_bytes(&self) -> usize {
         let context = self.context();
         let (header, limit) = envelope::measure(0, context.options.large_commands);

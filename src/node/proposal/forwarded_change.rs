@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::concurrency::lock;
-use crate::core::{Change, ChangeError, MemberInfo};
+use crate::core::{Change, ChangeError, MemberInfo, join_offer, split_offer};
 use crate::network::{ForwardOutcome, Forwarded, Unsent};
 use crate::types::{Incarnation, LogIndex, ReplicaId};
 use crate::wire::query::CHANGE_QUERY;
@@ -47,6 +47,9 @@ struct Step {
     highest_level: u32,
     #[prost(uint32, tag = "9")]
     priority: u32,
+    /// See [`split_offer`].
+    #[prost(bool, tag = "10")]
+    offers_level_5: bool,
 }
 
 impl Step {
@@ -62,15 +65,19 @@ impl Step {
             Change::Skip(index) => (8, *index, None),
         };
 
-        let member = member.map_or_else(Self::default, |member| Self {
-            node: member.replica.node,
-            incarnation: member.replica.incarnation.0.to_vec(),
-            peer_address: member.peer_address.clone(),
-            client_endpoint: member.client_endpoint.clone(),
-            lowest_level: member.features.0,
-            highest_level: member.features.1,
-            priority: member.priority,
-            ..Self::default()
+        let member = member.map_or_else(Self::default, |member| {
+            let (highest_level, offers_level_5) = split_offer(member.features.1);
+            Self {
+                node: member.replica.node,
+                incarnation: member.replica.incarnation.0.to_vec(),
+                peer_address: member.peer_address.clone(),
+                client_endpoint: member.client_endpoint.clone(),
+                lowest_level: member.features.0,
+                highest_level,
+                priority: member.priority,
+                offers_level_5,
+                ..Self::default()
+            }
         });
         Self { kind, number, ..member }
     }
@@ -84,7 +91,7 @@ impl Step {
                 replica: ReplicaId::new(self.node, incarnation),
                 peer_address: self.peer_address,
                 client_endpoint: self.client_endpoint,
-                features: (self.lowest_level, self.highest_level),
+                features: (self.lowest_level, join_offer(self.highest_level, self.offers_level_5)),
                 priority: self.priority,
             })
         };
@@ -180,7 +187,7 @@ mod tests {
             replica: ReplicaId::new(4, Incarnation([9; 16])),
             peer_address: "host:1".to_owned(),
             client_endpoint: "https://host:2".to_owned(),
-            features: (1, 7),
+            features: (1, 5),
             priority: 3,
         };
         let changes = vec![
@@ -199,6 +206,9 @@ mod tests {
             assert_eq!(decode(&query), Some((expected, changes.clone())));
             assert_eq!(decode(&query[..query.len() - 1]), None);
         }
+
+        let step = Step::new(&changes[0]);
+        assert_eq!((step.highest_level, step.offers_level_5), (3, true), "0.2.0 would take 5 for large commands");
 
         let query = encode(Some(7), &[Change::Remove(3)]);
         assert_eq!(*query, [0, 4, 8, 7, 18, 4, 8, 5, 16, 3]);

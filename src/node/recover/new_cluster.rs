@@ -322,13 +322,13 @@ impl Origin<'_> {
     /// A configuration with one voter, without skipped entries or removed nodes.
     fn configuration_of(&self, me: ReplicaId, new: &NewCluster) -> Result<Configuration, RecoverError> {
         let old = self.member.clone();
-        let level = Versions::unpack(self.feature_level).level;
+        let level = Versions::unpack(self.feature_level).highest(Versions::unpack(FEATURES.1)).level;
         let configuration = Configuration {
             incoming: vec![MemberInfo {
                 replica: me,
                 peer_address: new.peer_address.clone().unwrap_or(old.peer_address),
                 client_endpoint: new.client_endpoint.clone().unwrap_or(old.client_endpoint),
-                features: (FEATURES.0, FEATURES.1.max(level)),
+                features: (FEATURES.0, level),
                 priority: old.priority,
             }],
             feature_level: self.feature_level,

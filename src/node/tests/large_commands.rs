@@ -1,4 +1,4 @@
-//! Commands above 2 MiB: the gates of feature level 4, and entries that are larger than a leader's window.
+//! Commands above 2 MiB: the gates of their feature level, and entries that are larger than a leader's window.
 
 use std::assert_matches;
 
@@ -34,7 +34,7 @@ fn log(has_setting: bool) -> LogOptions {
     }
 }
 
-fn at_level_4(nodes: usize) -> (Drivers, NodeId) {
+fn at_level_6(nodes: usize) -> (Drivers, NodeId) {
     with_leader(Drivers::with_options(nodes, log(true)))
 }
 
@@ -108,10 +108,10 @@ fn the_limits_are_exact_with_and_without_a_session() {
 }
 
 #[test]
-fn a_cluster_without_the_setting_stays_at_level_3() {
+fn a_cluster_without_the_setting_stays_at_level_5() {
     let (drivers, leader) = with_leader(Drivers::with_options(1, log(false)));
     let status = drivers.node(leader).context.published().upgrade();
-    assert_eq!((status.feature_level, status.pending), (3, None));
+    assert_eq!((status.feature_level, status.pending), (5, None));
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_leader_appends_no_large_command_until_all_members_have_the_setting() {
     assert_eq!(outcome(&mut drivers, 1, SHORTEST_LARGE - 1), Ok(1));
 
     restart(&mut drivers, 3, true);
-    assert!(drivers.run(SECOND, |drivers| level(drivers, 3) == 4));
+    assert!(drivers.run(SECOND, |drivers| level(drivers, 3) == 6));
     assert_eq!(outcome(&mut drivers, 3, SHORTEST_LARGE), Ok(2));
 }
 
@@ -146,7 +146,7 @@ fn a_follower_forwards_no_large_command_to_a_leader_without_the_setting() {
 #[test]
 fn a_rise_that_is_not_committed_lets_no_follower_forward() {
     let mut drivers = mixed();
-    send_uncommitted(&drivers, 1, 2, 4);
+    send_uncommitted(&drivers, 1, 2, 6);
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
     assert_matches!(refused, Err(ProposeError::NotLeader(_)));
 }
@@ -154,7 +154,7 @@ fn a_rise_that_is_not_committed_lets_no_follower_forward() {
 #[test]
 fn a_hold_is_named_but_a_follower_that_may_have_missed_the_rise_has_the_call_repeated() {
     let mut drivers = mixed();
-    let (newest, holds) = (Versions::unpack(4), true);
+    let (newest, holds) = (Versions::unpack(6), true);
     drivers.node_mut(1).upgrade((1, Support { newest, holds }.pack()));
     restart(&mut drivers, 3, true);
     drivers.pass(SECOND);
@@ -163,12 +163,12 @@ fn a_hold_is_named_but_a_follower_that_may_have_missed_the_rise_has_the_call_rep
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
     assert_matches!(refused, Err(ProposeError::NotLeader(_)));
     drivers.node(1).context.inbox.request(Request::Finalize(newest));
-    assert!(drivers.run(SECOND, |drivers| level(drivers, 2) == 4));
+    assert!(drivers.run(SECOND, |drivers| level(drivers, 2) == 6));
 }
 
 #[test]
 fn a_node_without_the_setting_does_not_start_after_the_rise() {
-    let (mut drivers, node) = at_level_4(1);
+    let (mut drivers, node) = at_level_6(1);
     drivers.crash(node, Crash::PowerCut);
     let why = drivers.begins(node).expect_err("it lacks the setting");
     assert!(why.contains("`large_commands`"), "{why}");
@@ -180,9 +180,9 @@ fn a_start_is_refused_with_a_second_cure_only_if_the_rise_may_not_be_committed()
         let mut drivers = mixed();
         if is_committed {
             restart(&mut drivers, 3, true);
-            assert!(drivers.run(5 * SECOND, |drivers| level(drivers, 2) == 4));
+            assert!(drivers.run(5 * SECOND, |drivers| level(drivers, 2) == 6));
         } else {
-            send_uncommitted(&drivers, 1, 2, 4);
+            send_uncommitted(&drivers, 1, 2, 6);
             drivers.run(1, |_| false);
         }
         drivers.stop(2);
@@ -195,7 +195,7 @@ fn a_start_is_refused_with_a_second_cure_only_if_the_rise_may_not_be_committed()
 #[test]
 fn a_node_without_the_setting_does_not_store_the_rise() {
     let mut drivers = mixed();
-    send_uncommitted(&drivers, 1, 3, 4);
+    send_uncommitted(&drivers, 1, 3, 6);
     drivers.pass(SECOND);
     let why = drivers.node(3).context.published().failure.clone();
     assert!(why.expect("it stops").contains("`large_commands`"));
@@ -209,7 +209,7 @@ fn a_versioned_state_machine_applies_the_rise_and_restarts_from_a_snapshot() {
         restart(&mut drivers, 1, true);
         drivers.run(SECOND, |_| false);
         let status = drivers.node(1).context.status();
-        assert_eq!((status.failure, status.feature_level), (None, 4));
+        assert_eq!((status.failure, status.feature_level), (None, 6));
         assert_eq!(status.applied_index, status.last.index);
         assert_eq!(status.snapshot.is_some(), from_snapshot);
         drivers.node(1).context.inbox.request(Request::Snapshot(status.last.index));
@@ -219,9 +219,9 @@ fn a_versioned_state_machine_applies_the_rise_and_restarts_from_a_snapshot() {
 
 #[test]
 fn the_level_of_a_new_member_comes_from_its_hello() {
-    let (mut drivers, leader) = at_level_4(1);
+    let (mut drivers, leader) = at_level_6(1);
     // What the caller states is wrong each time.
-    for (has_setting, stated) in [(false, 4), (true, 3)] {
+    for (has_setting, stated) in [(false, 6), (true, 5)] {
         drivers.options = log(has_setting);
         let node = drivers.start_another();
         // The second node connects only after the request.
@@ -240,14 +240,14 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
 
 #[test]
 fn a_command_from_a_timer_is_never_large() {
-    let (drivers, leader) = at_level_4(1);
+    let (drivers, leader) = at_level_6(1);
     let command = "x".repeat(SHORTEST_LARGE);
     assert!(drivers.node(leader).context.propose_due::<Journal>(&command).is_err());
 }
 
 #[test]
 fn a_follower_keeps_an_append_while_its_log_prepares_room_but_not_for_ever() {
-    let (mut drivers, leader) = at_level_4(3);
+    let (mut drivers, leader) = at_level_6(3);
     let [slow, hanging] = others(leader);
     drivers.node_mut(slow).room_stalls = true;
     drivers.node_mut(hanging).room_stalls = true;
@@ -273,7 +273,7 @@ fn a_follower_keeps_an_append_while_its_log_prepares_room_but_not_for_ever() {
 
 #[test]
 fn a_follower_that_catches_up_on_a_slow_disk_gets_each_large_entry_once() {
-    let (mut drivers, leader) = at_level_4(3);
+    let (mut drivers, leader) = at_level_6(3);
     let [late, _] = others(leader);
     drivers.hub.isolate(late, true);
     assert_eq!(outcome(&mut drivers, leader, ABOVE_WINDOW), Ok(1));
@@ -289,7 +289,7 @@ fn a_follower_that_catches_up_on_a_slow_disk_gets_each_large_entry_once() {
 
 #[test]
 fn the_queue_takes_few_large_commands_and_still_takes_small_ones() {
-    let (mut drivers, leader) = at_level_4(1);
+    let (mut drivers, leader) = at_level_6(1);
     drivers.node_mut(leader).room_stalls = true;
     let payload = payload(ABOVE_WINDOW);
     let [.., mut queued, mut excess] = [(); 17].map(|()| propose(&drivers, leader, payload.clone()));

@@ -255,7 +255,7 @@ fn a_rise_is_logged_once_it_is_committed_and_not_again_after_a_restart() {
 
     drivers.node_mut(node).disk_stalls = false;
     wait(&mut drivers, SECOND);
-    let risen = "the cluster has risen to feature level 4, from 3".to_owned();
+    let risen = "the cluster has risen to feature level 6, from 5".to_owned();
     Lines::take(&logged, CLUSTER).assert_are(node, &[risen]);
 
     drivers.stop(node);

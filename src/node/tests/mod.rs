@@ -23,6 +23,7 @@ mod installs;
 mod interleavings;
 mod large_commands;
 mod leaks;
+mod levels;
 mod limits;
 mod link;
 mod log_causes;

@@ -2,7 +2,7 @@
 
 use super::response::AnyResponse;
 use crate::config::limits;
-use crate::core::{FEATURES, LARGE_COMMANDS_LEVEL, Unsupported, Versions};
+use crate::core::{FEATURES, Unsupported, Versions};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::decode_proposed;
 use crate::node::versions::needed_by;
@@ -58,11 +58,7 @@ impl MachineInfo {
 
     /// The versions that a node offers in its hello.
     pub(crate) fn offered(&self, large_commands: bool) -> Versions {
-        let mut offered = self.newest();
-        if large_commands {
-            offered.level = LARGE_COMMANDS_LEVEL;
-        }
-        offered
+        self.newest().with_large_commands(large_commands)
     }
 
     /// The newest versions that this program supports with default settings.

@@ -187,7 +187,7 @@ impl Call {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_node_with_large_commands_accepts_a_peer_at_their_level() {
-    for (offered, code) in [(3, Some(CloseCode::FeatureLevel)), (4, None)] {
+    for (offered, code) in [(5, Some(CloseCode::FeatureLevel)), (6, None)] {
         let local = LocalNode::new();
         lock(&local.shared.facts).knows_level = offered;
         let two = local.listen(2);
@@ -206,7 +206,7 @@ async fn a_member_does_not_take_the_versions_of_a_peer_for_those_of_the_cluster(
     let newer_machine = 3 | 1 << 16;
     for (blank, needed, beginning, cure) in [
         (false, 4, "the log of node 2 has feature level 4", "`large_commands`"),
-        (false, 5, "the log of node 2 has feature level 5", "knows level 5"),
+        (false, 7, "the log of node 2 has feature level 7", "knows level 7"),
         (false, newer_machine, "the log of node 2 has version 2", "supports version 2"),
         (true, 4, "the cluster is at feature level 4", "`large_commands`"),
     ] {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::disk_image::{Image, start_with_store, starts_without};
 use super::{Durable, SESSION_LIMITS, is_promise};
 use crate::config::limits;
-use crate::core::{LARGE_COMMANDS_LEVEL, Message};
+use crate::core::{Message, Versions};
 use crate::sim::host::TOO_OLD;
 use crate::sim::workload::Workload;
 use crate::sim::world::{At, Event, World};
@@ -209,7 +209,7 @@ impl<W: Workload> World<W> {
             return Err(format!("leader_append_only: {me} leads term {term} and has dropped entry {from} of its log"));
         }
         let held = process.chain.range(from..=last);
-        if leading && level < LARGE_COMMANDS_LEVEL && held.iter().any(|(_, item)| item.is_large) {
+        if leading && !Versions::unpack(level).has_large_commands() && held.iter().any(|(_, item)| item.is_large) {
             return Err(format!("feature_level: {me} appends a large command at level {level}"));
         }
 
@@ -354,6 +354,14 @@ impl<W: Workload> World<W> {
             let sessions = process.sessions();
             return Err(format!("bounded_memory: {me} has {sessions} sessions"));
         }
+
+        let current = process.context.typed_view::<W::Machine>().current();
+        let level = current.state.level;
+        let in_force = process.driver.core().configurations().iter().rfind(|(from, _)| *from <= current.at.index);
+        if !current.hidden && in_force.is_some_and(|(_, configuration)| configuration.versions().level != level) {
+            return Err(format!("feature_level: the state of {me} has level {level} at {}", current.at));
+        }
+        drop(current);
 
         process.seen.applied = index;
         self.invariants.check_applied(me, index, applied.digest)

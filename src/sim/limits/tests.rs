@@ -155,7 +155,7 @@ fn large_commands_are_refused_until_all_nodes_have_the_setting() {
     assert!(world.report().faults.forwarded.is_empty());
     run_until(&mut world, |world| {
         let members = world.invariants.committed_configuration();
-        members.is_some_and(|(_, members)| members.feature_level == 4) && world.has_converged()
+        members.is_some_and(|(_, members)| members.feature_level == 6) && world.has_converged()
     });
     propose_at_both(&mut world);
     run_until(&mut world, |world| world.clients.acked == 2);

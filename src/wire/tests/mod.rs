@@ -539,6 +539,20 @@ pub(super) fn hello() -> Hello {
     }
 }
 
+/// Release 0.2.0 reads only the field, and would take 5 for an offer of large commands.
+#[test]
+fn a_hello_offers_level_5_among_its_extensions() {
+    const HELD_AT_VERSION_2: u32 = 0x1_8000;
+    for (level, in_field) in [(5, 3), (6, 4)] {
+        let mut sent = hello();
+        sent.facts.knows_level = HELD_AT_VERSION_2 | level;
+        let bytes = sent.encode();
+        assert_eq!(bytes[16..20], (HELD_AT_VERSION_2 | in_field).to_le_bytes());
+        assert_eq!(bytes.last(), Some(&16));
+        assert_eq!(Hello::decode(&bytes), Ok(sent));
+    }
+}
+
 #[test]
 fn hello_is_pinned_and_comes_back() {
     let bytes = hello().encode();

@@ -259,10 +259,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         trigger: Trigger,
         attempt: Arc<Attempt>,
     ) -> Result<Listed, Status> {
-        // The feature level never falls, so the current one covers the frozen state.
-        let level = self.node.status().feature_level;
-        let machine = cut.version;
-        let feature_level = Versions { level, machine }.pack();
+        let feature_level = Versions { level: cut.feature_level, machine: cut.version }.pack();
         let disk = self.disk();
         let empty = Arc::clone(&self.empty);
         let cluster = disk.series.cluster;

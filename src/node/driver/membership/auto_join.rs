@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn a_release_that_is_too_old_is_reported() {
         let mut old = facts("host-4:1");
-        old.knows_level = FEATURES.1 - 1;
+        old.knows_level = FEATURES.1 - 2;
         let fate = alone(life(4, 1), old);
         assert_matches!(fate, Fate::LeftOut(why) if why.contains("feature level"));
     }
