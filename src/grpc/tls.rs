@@ -25,7 +25,7 @@ use crate::quic::certs::is_ca_from_secret;
 use crate::quic::certs::revocations::Revocations;
 use crate::quic::company::verifier::{ServerRule, Usage, verify_servers};
 use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
-use crate::quic::tls::{Clock, pem_objects, base_provider};
+use crate::quic::tls::{Clock, base_provider, pem_objects};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
 use company::Company;

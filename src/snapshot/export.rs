@@ -8,8 +8,8 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use aws_lc_rs::digest::{Context, SHA256};
+use bytes::Bytes;
 
 use super::file::{self, BorrowingPace, CHUNK, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
 use super::folder::{EXPORTED, StoredSnapshot};

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::digest::{Context as Hash, SHA256};
 use clap::Args;
 use indicatif::ProgressBar;
-use aws_lc_rs::digest::{Context as Hash, SHA256};
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -6,10 +6,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 
 use super::cluster_id::cluster_id;
 use super::directory::{sync_dir, write_new};

@@ -46,7 +46,10 @@ pub(in crate::quic) async fn in_time<T>(work: impl Future<Output = Result<T, Rea
     within(HELLO_TIMEOUT, work).await
 }
 
-pub(in crate::quic) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
+pub(in crate::quic) async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, Reason>>,
+) -> Result<T, Reason> {
     tokio::time::timeout(limit, work).await.unwrap_or(Err(Reason::Timeout))
 }
 
