@@ -33,7 +33,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 /// The oldest first.
 const RELEASES: &[&str] = &[
     "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7", "v0_1_8", "v0_1_9", "v0_1_10",
-    "v0_1_11", "v0_1_12", "v0_1_13",
+    "v0_1_11", "v0_1_12", "v0_1_13", "v0_2_0",
 ];
 
 /// The directory of a release.
@@ -45,8 +45,8 @@ impl Release {
     }
 }
 
-/// The releases that have this archive, or the one that is recorded. The quick tier takes the oldest and the newest of
-/// them. Each is printed in its turn, so that a failed test names it.
+/// The releases that have this archive, or the one that is recorded. Each is printed in its turn, so that a failed
+/// test names it.
 pub(crate) fn releases_with(archive: &str) -> impl Iterator<Item = Release> {
     let mut names = match std::env::var("CONVEYOR_RECORD_TO") {
         Ok(name) => vec![name],
@@ -66,12 +66,6 @@ pub(crate) fn run<'a>(dir: &Path, args: impl IntoIterator<Item = &'a str>) -> Ou
     command.output().expect("the program runs")
 }
 
-/// A line of the last release after the steps under "Upgrading" in the changelog. None if its command is gone.
-fn as_typed_now(line: &str) -> Option<String> {
-    let renamed = line.replace("> members show ", "> members list ").replace("> transfer ", "> transfer-leadership ");
-    (line != "> man").then_some(renamed)
-}
-
 /// Makes the calls of a file in `dir`, with arguments as `fill` completes them. Lines that are no calls are for
 /// `other`, which returns what comes of them.
 pub(crate) fn follow(path: &Path, dir: &Path, fill: &dyn Fn(&str) -> String, other: &mut dyn FnMut(&str) -> String) {
@@ -79,8 +73,6 @@ pub(crate) fn follow(path: &Path, dir: &Path, fill: &dyn Fn(&str) -> String, oth
     let (mut out, mut missing) = (Vec::new(), Vec::new());
     for block in text.trim_end().split("\n\n") {
         let (line, before) = block.split_once('\n').unwrap_or((block, ""));
-        let Some(line) = as_typed_now(line) else { continue };
-        let line = line.as_str();
         let (now, stderr) = match line.split_once(' ') {
             Some((how @ (">" | "="), args)) => {
                 let args: Vec<_> = args.split(' ').map(fill).collect();
