@@ -111,6 +111,10 @@ impl DiskStateMachine for DiskLedger {
         Ok(self.records.clone().into_iter().collect())
     }
 
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.ledger.view().is_empty())
+    }
+
     fn apply(&mut self, batch: Batch<'_, u64, u64>) -> Result<(), StoreError> {
         let mut ledger = self.ledger.clone();
         let mut out = Vec::new();

@@ -88,10 +88,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
 
     /// Whether the state is that of a new store. A node refuses to start with a store that has data but no records,
-    /// because no other node would have that data. The default returns `true`, which turns this check off.
-    fn is_empty(&self) -> Result<bool, StoreError> {
-        Ok(true)
-    }
+    /// because no other node would have that data.
+    fn is_empty(&self) -> Result<bool, StoreError>;
 
     /// In one transaction: calls [`Batch::run`], and makes the changes of records that it returns. After an error
     /// nothing may be committed. The node tries again only after a [`TemporaryError`](super::TemporaryError).
@@ -192,6 +190,30 @@ pub trait DiskStateMachine: Sized + Send + 'static {
         None
     }
 }
+
+/// A store has to say whether it is empty. A default would let one node keep data that the others lack.
+///
+/// ```compile_fail,E0046
+/// use conveyor_raft::state_machine::{Batch, CommandError, StoreError};
+///
+/// struct Store;
+///
+/// impl conveyor_raft::DiskStateMachine for Store {
+///     type Command = ();
+///     type Response = ();
+///     type View = ();
+///
+///     fn encode((): &(), _: &mut Vec<u8>) -> Result<(), CommandError> { Ok(()) }
+///     fn decode(_: &[u8]) -> Result<(), CommandError> { Ok(()) }
+///     fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> { Ok(Vec::new()) }
+///     fn apply(&mut self, _: Batch<'_, (), ()>) -> Result<(), StoreError> { Ok(()) }
+///     fn sync(&mut self) -> Result<(), StoreError> { Ok(()) }
+///     fn view(&self) -> Result<(), StoreError> { Ok(()) }
+///     fn import(&mut self, _: &mut dyn std::io::Read) -> Result<(), StoreError> { Ok(()) }
+/// }
+/// ```
+#[cfg(doctest)]
+struct IsEmptyIsRequired;
 
 /// Applies a command within a transaction.
 pub(crate) type Apply<'a, C, R> = dyn FnMut(&ApplyContext, C, &mut Changes) -> Result<R, StoreError> + 'a;

@@ -70,6 +70,10 @@ impl DiskStateMachine for Hooked {
         self.1("records").and_then(|()| self.0.records())
     }
 
+    fn is_empty(&self) -> Result<bool> {
+        self.0.is_empty()
+    }
+
     fn apply(&mut self, batch: Batch<'_, Put, bool>) -> Result<()> {
         self.0.apply(batch).and_then(|()| self.1("apply"))
     }

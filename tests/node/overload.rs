@@ -31,6 +31,10 @@ impl DiskStateMachine for Slow {
         Ok(Vec::new())
     }
 
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
     fn apply(&mut self, batch: Batch<'_, (), usize>) -> Result<(), StoreError> {
         let mut position = 0;
         let applied = batch.run(|_, ()| {

@@ -77,6 +77,10 @@ impl<const GROWS: bool> DiskStateMachine for Zeros<GROWS> {
         Ok(Vec::new())
     }
 
+    fn is_empty(&self) -> Result<bool> {
+        Ok(true)
+    }
+
     fn apply(&mut self, batch: Batch<'_, u64, ()>) -> Result<()> {
         batch.run(|_, padding| Ok((padding > 0).then_some(()).ok_or("a bad command")?))?;
         Ok(())

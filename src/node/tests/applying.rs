@@ -41,6 +41,10 @@ impl DiskStateMachine for Length {
         Ok(Vec::new())
     }
 
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.0 == 0)
+    }
+
     fn apply(&mut self, batch: Batch<'_, String, ()>) -> Result<(), StoreError> {
         let mut length = self.0;
         batch.run(|_, command| {

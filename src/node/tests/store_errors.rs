@@ -54,6 +54,10 @@ impl DiskStateMachine for Text {
         Ok(Vec::new())
     }
 
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.text.is_empty())
+    }
+
     fn apply(&mut self, batch: Batch<'_, String, usize>) -> Result<(), StoreError> {
         let attempt = self.attempts.fetch_add(1, SeqCst) + 1;
         let mut text = self.text.clone();

@@ -72,6 +72,10 @@ impl DiskStateMachine for Map {
         Ok(records)
     }
 
+    fn is_empty(&self) -> Result<bool> {
+        Ok(self.view()?.first()?.is_none())
+    }
+
     fn apply(&mut self, batch: Batch<'_, Put, bool>) -> Result<()> {
         let transaction = self.begin()?;
         let mut pairs = transaction.open_table(PAIRS)?;
