@@ -177,8 +177,7 @@ enum Became {
 fn expected(call: &str) -> Became {
     let (service, method) = call.split_once('/').expect("SERVICE/METHOD");
     match (service, method) {
-        ("conveyor.raft.v1.Cluster", "Status" | "StatusOfAll" | "Membership")
-        | ("conveyor.raft.v1.Router", "Watch") => Became::Answered,
+        ("conveyor.raft.v1.Cluster", "Status" | "StatusOfAll" | "Membership") => Became::Answered,
         ("conveyor.raft.v1.Router", "ProposeBatch" | "ProposeStream") => Became::ByItem,
         ("conveyor.raft.v1.Router" | "conveyor.raft.v1.Cluster" | "conveyor.raft.v1.Fleet", _) => Became::Refused,
         _ => Became::Answered,

@@ -29,7 +29,7 @@ const LOCAL: ReadOptions = ReadOptions { consistency: Consistency::Local as i32,
 const LOCAL_SUMMARY: SummaryRequest = SummaryRequest { consistency: LOCAL.consistency, at_least_index: 0 };
 
 /// A call of each kind that answers from what the node has applied. The first tells whether the sidecar is there.
-async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
+async fn local_reads(channel: &Channel) -> Vec<Result<bool, Status>> {
     let mut router = RouterClient::new(channel.clone());
     let single = router.get_sidecar(GetSidecarRequest { sidecar_id: "shop/a".to_owned(), read: Some(LOCAL) }).await;
     let single = single.map(|answer| answer.into_inner().sidecar.is_some());
@@ -37,8 +37,14 @@ async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
     let list = list.map(|answer| answer.into_inner().sidecars.len() == 1);
     let summary = router.summary(LOCAL_SUMMARY).await;
     let summary = summary.map(|answer| answer.into_inner().counts["sidecars"] == 1);
-    let watch = router.watch(WatchRequest::default()).await.map(|_| true);
-    vec![single, list, summary, watch]
+    vec![single, list, summary]
+}
+
+/// Those calls, and a watch.
+async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
+    let mut calls = local_reads(channel).await;
+    calls.push(RouterClient::new(channel.clone()).watch(WatchRequest::default()).await.map(|_| true));
+    calls
 }
 
 /// A watch of Conveyor's services begins with what the node has applied too.
@@ -91,10 +97,13 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     };
     let node = start(1).await;
     let (edge, channel) = edge_of(&places.certs, &node, ClientRole::Operator).await;
-    for read in local(&channel).await {
+    for read in local_reads(&channel).await {
         assert!(read.expect("at once"));
     }
-    // Without a quorum it cannot know whether that is current, so a read without options fails.
+    // Without a quorum it cannot know whether that is current, so a watch and a read without options fail.
+    let mut watch = tonic::Request::new(WatchRequest::default());
+    watch.set_timeout(Duration::from_millis(200));
+    RouterClient::new(channel.clone()).watch(watch).await.expect_err("the state may be stale");
     let mut plain = tonic::Request::new(SummaryRequest::default());
     plain.set_timeout(Duration::from_millis(200));
     RouterClient::new(channel.clone()).summary(plain).await.expect_err("the state may be stale");

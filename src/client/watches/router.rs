@@ -49,8 +49,7 @@ impl Client {
     /// continues at another node if one is lost. The deadline of [`ClientOptions`](crate::client::ClientOptions)
     /// does not apply.
     ///
-    /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
-    /// within 2 s, the state comes without them, and they follow as changes.
+    /// The first state has every command that was acknowledged before, as a linearizable read has.
     ///
     /// If one command changes a record several times, only the last change arrives. To follow your own state machine,
     /// use [`watch_machine`](Self::watch_machine).

@@ -10,7 +10,6 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -37,18 +36,16 @@ use crate::types::{Incarnation, Limit};
 use super::consistency::check_confirmed;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
+use crate::grpc::founding;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
-use crate::grpc::status::{invalid, not_leader_now, overloaded, unread, unsupported};
-use crate::grpc::{at_least, founding};
+use crate::grpc::status::{gone, invalid, not_leader_now, overloaded, unread, unsupported};
 
 /// Bytes of changes after which a message is sent.
 const MESSAGE: usize = 256 << 10;
 /// Bytes of records after which a message of an unfinished state is sent. Only a message that has been taken shows that
 /// a caller still reads, so a slow one must be able to take several before it counts as stalled.
 const STATE_MESSAGE: usize = 8 << 10;
-/// How long a watch waits for the index that its first state should reflect.
-const INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Watches that begin at a time, if each opens a view of its own. Such a view may cost an open file.
 const OWN_VIEWS: usize = 64;
 const NOT_SERVED: &str = "this service does not serve watches: its program has to call \
@@ -126,13 +123,6 @@ impl Watches {
     /// Begins a watch that its caller is allowed.
     pub(crate) async fn open<S: StateMachine>(&self, node: &RaftNode<S>, request: Request<WatchOptions>) -> Opened {
         let deadline = Deadline::of(&request);
-        reach_named_index(node, request.metadata(), deadline).await;
-        let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
-        // The watch begins with the current state, so that must be available.
-        if node.applied_within(deadline.left()).await.is_none() {
-            return Err(unread(&ReadError::Deadline, node));
-        }
-
         let (metadata, _, mut options) = request.into_parts();
         let own_founding = node.founding();
         let is_reset = options.from != WatchFrom::State && names_other_founding(node, own_founding, &metadata)?;
@@ -140,15 +130,11 @@ impl Watches {
             options.from = WatchFrom::State;
         }
 
-        match node.stale() {
-            // A replica that has failed still shows its last state. The watch ends after it.
-            Some(Stale::Failed) if options.from == WatchFrom::State => {}
-            Some(Stale::Stopped) | None => {}
-            Some(stale) => return Err(stale.into()),
-        }
-        // A member that has lost its volume would tell a watcher that resumes that it has missed nothing.
-        if options.from == WatchFrom::State || node.began_empty() {
-            check_confirmed(node, deadline).await?;
+        catch_up(node, options.from, deadline).await?;
+        let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
+        // The watch begins with the current state, so that must be available.
+        if node.applied_within(deadline.left()).await.is_none() {
+            return Err(unread(&ReadError::Deadline, node));
         }
 
         let watch = node.watch_with(options).map_err(|error| refused(&error))?;
@@ -186,22 +172,28 @@ impl Watches {
     }
 }
 
-/// Waits a while for the index that the caller has seen elsewhere, so that the state has the caller's own commands.
-async fn reach_named_index<S: StateMachine>(node: &RaftNode<S>, metadata: &MetadataMap, deadline: Deadline) {
-    let Some(index) = at_least::read(metadata) else {
-        return;
+/// Waits until the node has applied every command that was acknowledged before. Callers take the first state, or the
+/// first progress of a watch that resumes, for the present.
+async fn catch_up<S>(node: &RaftNode<S>, from: WatchFrom, deadline: Deadline) -> Result<(), Status> {
+    let caught_up = async {
+        // This refusal names the cause, and comes without a wait for a leader.
+        if from == WatchFrom::State || node.began_empty() {
+            check_confirmed(node, deadline).await?;
+        }
+        let options = ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(deadline.left()) };
+        // This opens no view, since the watch is not within the budget of views yet.
+        node.reach(options).await.map_err(|error| unread(&error, node))
     };
-    // A node that is in no cluster yet may be about to join the caller's.
-    let is_foreign = names_other_founding(node, node.founding(), metadata).unwrap_or(false);
-    // A stale node would wait in vain, and its refusal sends the caller to another one.
-    if index <= node.applied_index() || is_foreign || node.stale().is_some() {
-        return;
+
+    tokio::select! {
+        biased;
+        // A stale node would wait in vain, and its refusal sends the caller to another one.
+        stale = node.until_stale() => Err(match stale {
+            Stale::Failed | Stale::Stopped => gone(node),
+            stale => stale.into(),
+        }),
+        caught_up = caught_up => caught_up,
     }
-    // After a timeout the watch begins with an older state, and the commands follow as changes.
-    let timeout = INDEX_WAIT.min(deadline.left() / 2);
-    let options = ReadOptions { consistency: ReadConsistency::AtLeast(index), deadline: Some(timeout) };
-    // This opens no view, since the watch is not within the budget of views yet.
-    let _ = node.reach(options).await;
 }
 
 /// The request with its options, if these are valid.

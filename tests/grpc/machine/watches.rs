@@ -21,9 +21,7 @@ use conveyor_raft::{
     WatchOptions,
 };
 use serde::{Deserialize, Serialize};
-use tonic::Request;
 
-use crate::common::clock::with_stopped_clock;
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::watched;
 use crate::common::waiting_guard;
@@ -47,6 +45,7 @@ impl SerdeStateMachine for Notes {
     }
 
     fn apply_and_tell(&mut self, _: &ApplyContext, set: Set, changes: &mut Changes) {
+        assert_ne!(set.0, "/panic", "told to");
         match set {
             (key, Some(text)) => {
                 changes.put(Cause::Command, &key, encode_value(&text));
@@ -94,6 +93,10 @@ impl DiskStateMachine for StoredNotes {
 
     fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
         Ok(self.records.clone().into_iter().collect())
+    }
+
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.notes.0.is_empty())
     }
 
     fn apply(&mut self, batch: Batch<'_, Set, ()>) -> Result<(), StoreError> {
@@ -497,45 +500,54 @@ async fn a_client_has_more_watches_than_a_connection_has_calls() {
     node.shutdown().await;
 }
 
+/// The first event of a watch.
+#[cfg(feature = "testing")]
+async fn first_event(edge: &Edge, from: Option<u64>, timeout: Duration) -> Result<Event, tonic::Status> {
+    let channel = connect(&edge.address().to_string(), None).await.expect("a channel");
+    let mut request = tonic::Request::new(WatchRequest { from, ..WatchRequest::default() });
+    request.set_timeout(timeout);
+    let message = MachineStreamsClient::new(channel).watch(request).await?.into_inner().message().await?;
+    Ok(message.and_then(|message| message.event).expect("an event"))
+}
+
+#[cfg(feature = "testing")]
 #[tokio::test]
-async fn a_watch_waits_a_while_for_an_index_unless_it_is_of_another_founding() {
-    let _guard = waiting_guard();
-    let places = Places::new(1);
-    let node = start(&places, InMemory::<Notes>::default()).await;
-    set(&node, "/a", Some("")).await;
+async fn a_watch_begins_only_once_its_node_has_all_acknowledged_commands() {
+    let options = |config: conveyor_raft::RaftConfig| RaftNode::builder(patient(config.node_id));
+    let cluster = conveyor_raft::testing::TestCluster::start_with(3, options, |_| InMemory::<Notes>::default()).await;
+    let leader = cluster.leader().await;
+    let follower = cluster.node(leader.id() % 3 + 1);
+    let dir = folder();
+    let edge = serve_watches(&follower, &dir.path().join("edge"));
+    set(&leader, "/a", Some("")).await;
+    let mut open = Mirror::new(&client(&[&edge]), "/");
+    assert_eq!(open.update().await, ["/a"]);
+    let before = open.watcher.resume_from();
+
+    cluster.isolate(follower.id());
+    set(&leader, "/b", Some("")).await;
+    for from in [None, before] {
+        assert_matches!(first_event(&edge, from, Duration::from_millis(200)).await, Err(_));
+    }
+
+    let (state, ()) = tokio::join!(first_event(&edge, None, Duration::from_secs(30)), async { cluster.heal() });
+    assert_matches!(state, Ok(Event::State(part)) if part.records.len() == 2);
+    assert_eq!(open.update().await, ["/a", "/b"], "an open watch goes on");
+    assert_eq!(open.resets, 0);
+    edge.shutdown().await;
+}
+
+#[cfg(feature = "testing")]
+#[tokio::test]
+async fn a_node_whose_state_machine_has_stopped_shows_no_state() {
+    let cluster = conveyor_raft::testing::TestCluster::start(1, |_| InMemory::<Notes>::default()).await;
+    let node = cluster.leader().await;
     let dir = folder();
     let edge = serve_watches(&node, &dir.path().join("edge"));
-    let channel = connect(&edge.address().to_string(), None).await;
-    let streams = MachineStreamsClient::new(channel.expect("a channel"));
-    // Returns the index of the first state.
-    let watch = async |index: u64, founding: &str| {
-        let mut request = Request::new(WatchRequest::default());
-        let metadata = request.metadata_mut();
-        metadata.insert("conveyor-raft-at-least-index", index.into());
-        metadata.insert("conveyor-raft-founding", founding.parse().expect("ASCII"));
-        let response = streams.clone().watch(request).await.expect("a watch");
-        let message = response.into_inner().message().await.expect("no error");
-        match message.and_then(|message| message.event) {
-            Some(Event::State(part)) => part.index,
-            event => panic!("expected the state: {event:?}"),
-        }
-    };
-    let next = node.applied_index() + 1;
-    with_stopped_clock(async {
-        let (index, ()) = tokio::join!(biased; watch(next, ""), async {
-            // This watch does not wait. It follows the first on one connection, so that one has arrived as well.
-            assert_eq!(watch(next + 9, &"7".repeat(32)).await, next - 1);
-            set(&node, "/b", Some("")).await;
-        });
-        assert_eq!(index, next);
-    })
-    .await;
-    let (index, ()) = tokio::join!(in_time("the state", watch(next + 9, "")), async {
-        for _ in 0..4 {
-            pass_a_second().await;
-        }
-    });
-    assert_eq!(index, next);
+    node.propose(("/panic".to_owned(), None)).await.expect_err("it panics");
+    node.until_stale().await;
+
+    let refused = first_event(&edge, None, Duration::from_secs(30)).await;
+    assert_matches!(refused, Err(status) if status.code() == Code::Unavailable);
     edge.shutdown().await;
-    node.shutdown().await;
 }
