@@ -57,8 +57,8 @@ pub(super) struct LogTime {
     since: Micros,
     /// The time that entries carry while the leader can commit nothing.
     paused_at: Option<Micros>,
-    /// The time of the term's first entry, which all entries carry until the leader has applied that one.
-    starting_at: Option<Micros>,
+    /// The leader has not applied the first entry of its term yet.
+    is_starting: bool,
     /// When this node last wrote entries, monotonic time.
     written: Micros,
     /// The clocks at the last turn.
@@ -73,30 +73,36 @@ const FAR: Micros = 60 * 60 * 1_000_000;
 /// The least difference between the clocks' progress that counts as a jump.
 const STEP: Micros = 1_000;
 
-/// A leader that needs this long to apply its first entry gives the time back. An ordinary election needs no second
-/// no-op.
+/// A leader that needs this long to apply its first entry stops log time there, and later gives the rest back. An
+/// ordinary election needs no second no-op.
 const SLOW_START: Micros = 500_000;
 
 impl LogTime {
-    /// Returns the time of the term's first entry. Log time stands there until [`end_start`](Self::end_start).
+    /// Returns the time of the term's first entry.
     pub(super) fn begin_term(&mut self, last: Micros, now: Now) -> Micros {
         self.base = (now.wall + self.advanced).max(last + 1);
         self.since = now.mono;
         self.paused_at = None;
-        self.starting_at = Some(self.base);
+        self.is_starting = true;
         self.base
     }
 
     pub(super) fn is_starting(&self) -> bool {
-        self.starting_at.is_some()
+        self.is_starting
+    }
+
+    /// Whether log time stands still until [`end_start`](Self::end_start). A command must not carry that time, since a
+    /// lease that it takes would have begun before it was asked for.
+    pub(super) fn is_start_slow(&self, now: Now) -> bool {
+        self.is_starting && now.mono.saturating_sub(self.since) >= SLOW_START
     }
 
     /// The leader has applied its first entry. If that took long, the wait becomes a pause, for a no-op to end.
     pub(super) fn end_start(&mut self, now: Now) {
-        if now.mono.saturating_sub(self.since) >= SLOW_START {
+        if self.is_start_slow(now) {
             self.pause(now);
         }
-        self.starting_at = None;
+        self.is_starting = false;
     }
 
     /// Puts log time `total` ahead of the clocks, in this term and in later ones.
@@ -155,7 +161,11 @@ impl LogTime {
     }
 
     pub(super) fn at(&self, now: Now) -> Micros {
-        self.paused_at.or(self.starting_at).unwrap_or_else(|| self.running(now))
+        match self.paused_at {
+            Some(paused_at) => paused_at,
+            None if self.is_start_slow(now) => self.base + SLOW_START,
+            None => self.running(now),
+        }
     }
 
     fn running(&self, now: Now) -> Micros {

@@ -149,8 +149,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    /// Lets log time run once a new leader has applied its first entry. Until then it may be replaying its log, and
-    /// take no renewals.
+    /// Ends a new leader's start once it has applied its first entry. Until then it may be replaying its log, and take
+    /// no renewals.
     pub(super) fn start_log_time(&mut self, now: Now) {
         let leads = self.log_time.is_starting() && self.core.is_leader() && self.failure.is_none();
         if !leads || self.core.term_at(self.context.applied_index()) != Some(self.core.term()) {

@@ -253,7 +253,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.queue_all(proposals);
             return false;
         }
-        if self.context.store_is_failing() {
+        if self.context.store_is_failing() || self.log_time.is_start_slow(now) {
             self.proposals.queue_all(proposals);
             self.shed_proposals();
             return false;

@@ -5,7 +5,7 @@
 //! before a no-op out, as they do for the time without a leader. If the leader changes first, its successor's no-op has
 //! the same effect.
 //!
-//! Log time also stands still until a new leader has applied its first entry, which the driver sees to by itself.
+//! Log time also stands still while a new leader is slow to apply its first entry, which the driver sees to by itself.
 //!
 //! Overload is no pause, since entries are still committed.
 

@@ -391,6 +391,32 @@ fn time_in_which_a_new_leader_catches_up_does_not_count_against_sessions() {
     }
 }
 
+/// A lease that such a command takes would otherwise have begun before it was asked for.
+#[test]
+fn a_command_at_a_leader_that_catches_up_carries_no_time_from_before_its_call() {
+    // Only a slow start makes a command wait, and ends with a second no-op.
+    for (asked_after, waits) in [(SECOND / 4, false), (2 * SECOND, true)] {
+        let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+        drivers.stop(leader);
+        drivers.start(leader);
+        drivers.node_mut(leader).next_work = Micros::MAX;
+        assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
+        let last = |drivers: &Drivers| drivers.node(leader).driver.core().last().index;
+        let first = last(&drivers);
+
+        drivers.node_mut(leader).next_work = drivers.now + asked_after + SECOND / 10;
+        drivers.pass(asked_after);
+        let asked_us = drivers.wall + drivers.now;
+        let mut answer = drivers.propose(leader, "lock");
+        drivers.pass(SECOND / 20);
+        assert_eq!(last(&drivers), first + u64::from(!waits));
+
+        assert_eq!(drivers.settle(&mut answer), Ok(1));
+        assert_eq!(last(&drivers), first + 1 + u64::from(waits));
+        assert!(drivers.node(leader).applied().time_us >= asked_us, "asked after {asked_after}");
+    }
+}
+
 #[test]
 fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
     let (mut drivers, leader) = led();
