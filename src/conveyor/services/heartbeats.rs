@@ -19,6 +19,7 @@ use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::server::overload::Flow;
 use crate::grpc::server::overload::turns::Class;
+use crate::grpc::server::tonic_errors::with_details;
 use crate::node::{RaftNode, ReadConsistency};
 use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::{HeartbeatRequest, HeartbeatResponse, RouterCommand as ServiceCommand};
@@ -136,8 +137,8 @@ impl HeartbeatStream {
                             // An edge that was dropped gives no turns.
                             status = &mut end => vec![Err(status)],
                         },
-                        // The caller is gone.
-                        Ok(None) | Err(_) => return,
+                        Ok(None) => return,
+                        Err(status) => vec![Err(with_details(status))],
                     },
                 };
 

@@ -19,6 +19,7 @@ use conveyor_raft::proto::conveyor_etl::registry::router_command::Command as Par
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
 use conveyor_raft::proto::conveyor_etl::registry::{
     HeartbeatRequest, JoinGroupRequest, ListServicesRequest, RegisterRequest, WatchServicesRequest,
+    service_registry_server,
 };
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use conveyor_raft::proto::conveyor_etl::router::{
@@ -40,7 +41,7 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address, Server};
 
 use crate::common::clusters::until;
-use crate::support::{One, certificates, single_node};
+use crate::support::{One, certificates, dynamic, single_node};
 
 pub(crate) fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {
     let services = services.iter().map(|name| LocalService {
@@ -214,6 +215,20 @@ async fn a_service_beside_a_sidecar_lives_by_its_own_heartbeats() {
     let next = answer.expect("an answer").expect("one");
     let next = next.next_heartbeat_deadline.expect("a deadline");
     assert_eq!(next.seconds, 30);
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn a_heartbeat_that_cannot_be_read_ends_its_stream_with_an_error() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+    let path = format!("/{}/Heartbeat", service_registry_server::SERVICE_NAME);
+    for (message, is_refused) in [(Some(vec![0xff; 3]), true), (Some(vec![0; 5 << 20]), true), (None, false)] {
+        let messages = tokio_stream::iter(message.map(Into::into));
+        let ended = async { dynamic::open(&channel, &path, messages).await?.message().await }.await;
+        let expected = if is_refused { Err(Code::InvalidArgument) } else { Ok(None) };
+        assert_eq!(ended.map_err(|status| status.code()), expected);
+    }
     one.stop().await;
 }
 
