@@ -111,6 +111,8 @@ pub use error::ClientError;
 pub(crate) use machine_attempts::EncodedCommand;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
+#[cfg(feature = "commands")]
+pub(crate) use sessions::batch::OnRefusal;
 pub use sessions::numbered::{Numbered, NumberedCommand};
 pub use sessions::numbers::BATCH;
 pub use sessions::session::Session;

@@ -1,5 +1,7 @@
 //! `propose`.
 
+mod interruption;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -11,7 +13,8 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tonic::Code;
 
-use crate::client::{BATCH, ClientError, Session};
+use self::interruption::{Interruption, Settled};
+use crate::client::{BATCH, ClientError, OnRefusal, Session};
 use crate::commands::client::{Client, ClientArgs, after_applying, failure, gravest, unanswered};
 use crate::commands::input::{self, Item, Place, Problems, Shape, Source};
 use crate::commands::msgpack;
@@ -24,6 +27,8 @@ use crate::server::failure::{Exit, Failure};
 
 /// A session that was idle for longer is replaced; it would expire after twice this time.
 const RESTED: Duration = Duration::from_secs(300);
+/// How long the closing of the session may take if the cluster has already failed to answer.
+const CLOSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 const BATCH_BYTES: usize = 1 << 20;
 const NO_SERDE_STATE: &str = "the cluster takes no commands of a serde state";
 
@@ -32,6 +37,9 @@ const NO_SERDE_STATE: &str = "the cluster takes no commands of a serde state";
 /// Commands are JSON, given as arguments or in a file; docs/shell.md has the forms for bytes, large integers and other
 /// keys than strings. They are proposed in order and in a session: a command whose outcome was lost is sent again until
 /// the outcome is known, and applied exactly once. The outcome of each command is printed.
+///
+/// It stops at the first line that is invalid, not allowed or of unknown outcome, and applies nothing behind that
+/// line. A rejection by the state machine stops nothing. At Ctrl-C or SIGTERM it says how far it has come.
 ///
 /// The exit code is 1 if a line is not a command, 3 if no leader accepted a command within the timeout, 4 if a command
 /// is not allowed, and 5 if an outcome is still unknown after the timeout. It is also 5 in place of 3 if earlier
@@ -61,6 +69,10 @@ pub(crate) struct ProposeArgs {
     /// Let a follower forward commands to the leader, for clients that cannot reach every node
     #[arg(long)]
     forward: bool,
+
+    /// Go on after a line that is invalid, not allowed or of unknown outcome
+    #[arg(long)]
+    keep_going: bool,
 }
 
 // The flags that a program of the router adds. A doc comment here would replace the help of the command.
@@ -101,7 +113,7 @@ trait Command: Sized + Send + 'static {
     }
 
     /// Proposes the commands in order, and returns their results in that order.
-    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError>;
+    async fn propose(session: &Session, commands: Vec<Self>, on_refusal: OnRefusal) -> Result<Results, ClientError>;
 }
 
 type Results = Vec<Result<CommandOutcome, ClientError>>;
@@ -117,9 +129,9 @@ impl Command for json::Line {
         self.at_ms
     }
 
-    async fn propose(session: &Session, lines: Vec<Self>) -> Result<Results, ClientError> {
+    async fn propose(session: &Session, lines: Vec<Self>, on_refusal: OnRefusal) -> Result<Results, ClientError> {
         let commands = lines.into_iter().map(|line| line.command).collect();
-        let results = session.propose_batch(commands).await?.into_iter();
+        let results = session.propose_router_batch(commands, on_refusal).await?.into_iter();
         Ok(results.map(|result| result.map(CommandOutcome::of_router)).collect())
     }
 }
@@ -135,9 +147,9 @@ impl Command for SerdeCommand {
         self.encoded.encoding == earlier.encoded.encoding
     }
 
-    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError> {
+    async fn propose(session: &Session, commands: Vec<Self>, on_refusal: OnRefusal) -> Result<Results, ClientError> {
         let (commands, doubts): (_, Vec<_>) = commands.into_iter().map(|one| (one.encoded, one.doubts)).unzip();
-        let mut results = session.propose_encoded_batch(commands).await?;
+        let mut results = session.propose_encoded_batch(commands, on_refusal).await?;
         for (result, doubts) in results.iter_mut().zip(doubts) {
             if let Err(ClientError::Invalid { why, .. }) = result {
                 doubts.explain(why);
@@ -184,6 +196,10 @@ async fn propose_all<C: Command>(
     let mut run = Run {
         client: &client,
         unserved,
+        on_refusal: if args.keep_going { OnRefusal::Continue } else { OnRefusal::Stop },
+        interruption: Interruption::watch()?,
+        stopped_at: None,
+        last_printed: None,
         session: None,
         next: None,
         pace: pace.map(Pace::new),
@@ -202,19 +218,21 @@ async fn propose_all<C: Command>(
     if run.rejected.count > 0 && !client.json {
         note!("rejected: {}", run.rejected);
     }
-    result.map_err(|failure| after_applying(run.applied, cut_short(failure, run.unknown)))?;
     if let Some((session, _)) = run.session.take() {
+        let timeout = if result.is_ok() && run.unknown == 0 { client.timeout() } else { CLOSE_AFTER_FAILURE };
         // The session would expire anyway.
-        let _ = session.close().await;
-    } else if run.invalid.count > 0 && C::SHAPE == Shape::Object {
+        let _ = tokio::time::timeout(timeout, session.close()).await;
+    } else if result.is_ok() && run.invalid.count > 0 && C::SHAPE == Shape::Object {
         note!("note: for a service with a serde state of its own, give --serde");
     }
+    result.map_err(|failure| after_applying(run.applied, cut_short(failure, run.unknown)))?;
 
     let wrong = [
         (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
         (run.rejected.count > 0).then(|| format!("rejected: {}", output::count(run.rejected.count))),
         (run.denied > 0).then(|| format!("not allowed: {}", output::count(run.denied))),
         (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
+        run.how_to_go_on(),
     ];
     let wrong: Vec<_> = wrong.into_iter().flatten().collect();
     if wrong.is_empty() {
@@ -238,6 +256,11 @@ fn cut_short(failure: Failure, unknown: u64) -> Failure {
 struct Run<'a, C> {
     client: &'a Client,
     unserved: Option<&'a str>,
+    on_refusal: OnRefusal,
+    interruption: Interruption,
+    /// The first line that later ones must not pass.
+    stopped_at: Option<Place>,
+    last_printed: Option<Place>,
     /// The session, and when it was last used.
     session: Option<(Session, Instant)>,
     /// Read, and left for the next batch.
@@ -253,20 +276,21 @@ struct Run<'a, C> {
 
 impl<C: Command> Run<'_, C> {
     async fn all(&mut self, mut input: Input<C>) -> Result<(), Failure> {
-        loop {
+        while self.stopped_at.is_none() {
             let batch = self.next_batch(&mut input).await?;
             if batch.commands.is_empty() {
-                return Ok(());
+                break;
             }
             self.send(batch).await?;
         }
+        Ok(())
     }
 
-    /// The available commands, at most a batch; none at the end. Waits for the first one only.
+    /// The available commands, at most a batch; none at the end or after a stop. Waits for the first one only.
     async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
         let mut batch = Batch { commands: Vec::new(), places: Vec::new() };
         let mut bytes = 0;
-        while batch.commands.len() < BATCH {
+        while batch.commands.len() < BATCH && self.stopped_at.is_none() {
             let item = match self.next.take() {
                 None if batch.commands.is_empty() => input.recv().await,
                 next => next.or_else(|| input.try_recv().ok()),
@@ -281,7 +305,7 @@ impl<C: Command> Run<'_, C> {
                 }
             }
 
-            // An invalid line also ends the batch, so that outcomes are printed in order.
+            // An invalid line also ends the batch, so that outcomes are printed in order and no later line passes it.
             let can_join = |command: &C| batch.commands.last().is_none_or(|earlier| command.can_follow(earlier));
             let fits = item.value.as_ref().is_ok_and(can_join) && wait.is_zero() && bytes <= BATCH_BYTES;
             if !fits && !batch.commands.is_empty() {
@@ -305,17 +329,35 @@ impl<C: Command> Run<'_, C> {
 
     /// Sends a batch in order, and retries until the outcomes are known.
     async fn send(&mut self, batch: Batch<C>) -> Result<(), Failure> {
-        let session = self.session().await?;
-        let results = C::propose(session, batch.commands).await;
+        self.renew_session().await?;
+        let (session, _) = self.session.as_ref().expect("it was just renewed");
+        self.interruption.begin(&batch.places).await;
+        let results = C::propose(session, batch.commands, self.on_refusal).await;
+
         // The whole batch was sent, so the commands after a failed one have outcomes too.
         let mut failures = Vec::new();
         for (place, result) in batch.places.into_iter().zip(results.map_err(failure)?) {
+            let has_stopped = self.on_refusal == OnRefusal::Stop && (self.stopped_at.is_some() || !failures.is_empty());
             match CommandOutcome::of(result.map_err(|error| self.explain(error))) {
+                // Behind a stop, only what may have taken effect is reported.
+                Ok(CommandOutcome::Invalid { .. } | CommandOutcome::Denied { .. }) | Err(_) if has_stopped => {}
                 Ok(outcome) => self.print(place, &outcome)?,
                 Err(failure) => failures.push(failure),
             }
         }
+
+        self.interruption.end(Settled { last: self.last_printed, applied: self.applied, unknown: self.unknown });
         gravest(failures)
+    }
+
+    /// After a stop, says which lines are left, and what to do about them.
+    fn how_to_go_on(&self) -> Option<String> {
+        let (first, last) = self.stopped_at.zip(self.last_printed)?;
+        let cure = match self.unknown {
+            0 => format!("correct {first} and go on from there, or give --keep-going to pass over such lines"),
+            _ => format!("check the state before you go on from {first}"),
+        };
+        Some(format!("nothing after {last} was applied: {cure}"))
     }
 
     fn explain(&self, error: ClientError) -> ClientError {
@@ -343,15 +385,16 @@ impl<C: Command> Run<'_, C> {
         Err(unanswered(error))
     }
 
-    /// The session of all commands, or a new one if it may have expired.
-    async fn session(&mut self) -> Result<&Session, Failure> {
+    /// Opens a session, unless there is one that cannot have expired.
+    async fn renew_session(&mut self) -> Result<(), Failure> {
         let now = Instant::now();
         let used = self.session.take().filter(|(_, used)| now - *used < RESTED);
         let session = match used {
             Some((session, _)) => session,
             None => self.open_session().await?,
         };
-        Ok(&self.session.insert((session, now)).0)
+        self.session = Some((session, now));
+        Ok(())
     }
 
     fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
@@ -368,6 +411,11 @@ impl<C: Command> Run<'_, C> {
             }
             CommandOutcome::Unchanged(_) => {}
             _ => self.applied += 1,
+        }
+
+        self.last_printed = Some(place);
+        if self.on_refusal == OnRefusal::Stop && outcome.leaves_gap() {
+            self.stopped_at.get_or_insert(place);
         }
 
         let line = if self.client.json {
@@ -420,7 +468,7 @@ enum CommandOutcome {
     #[serde(rename = "applied")]
     AppliedBefore {},
     Rejected(Rejected),
-    /// Refused by a rule of the host, which later commands may pass.
+    /// Refused by a rule of the host.
     Denied {
         why: String,
     },
@@ -453,7 +501,7 @@ impl CommandOutcome {
     }
 
     /// # Errors
-    /// If the command was certainly not applied: sending later ones would break the order.
+    /// If the command was certainly not applied, although it is neither invalid nor denied.
     fn of(result: Result<Self, ClientError>) -> Result<Self, Failure> {
         let error = match result {
             Ok(outcome) => return Ok(outcome),
@@ -467,6 +515,11 @@ impl CommandOutcome {
             (Certainty::Unknown, error) => Ok(Self::Unknown { why: error.to_string() }),
             (_, error) => Err(failure(error)),
         }
+    }
+
+    /// Whether the state machine has not seen the command, or may not have.
+    fn leaves_gap(&self) -> bool {
+        matches!(self, Self::Invalid { .. } | Self::Denied { .. } | Self::Unknown { .. })
     }
 
     /// None for an invalid line, which goes to standard error.
@@ -501,7 +554,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_command_that_was_certainly_not_applied_ends_the_program() {
+    fn only_a_command_that_was_certainly_not_applied_has_no_outcome() {
         let of = |error| CommandOutcome::of(Err(error)).map_err(|failure| failure.to_string());
         let why = || "x".to_owned();
         let unknown = of(ClientError::Unknown { why: why() });

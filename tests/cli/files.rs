@@ -49,8 +49,8 @@ fn dev_lists_ten_lines_of_each_kind_and_all_as_json() {
 fn propose_lists_ten_lines_of_each_kind_and_all_as_json() {
     let (site, _node) = single();
     fs::write(site.path("day"), faulty()).expect("written");
-    assert_lists_ten_of_each(&stderr(&exits(&site, "propose --file day", 1)));
-    let all = stdout(&exits(&site, "propose --file day -o json", 1));
+    assert_lists_ten_of_each(&stderr(&exits(&site, "propose --file day --keep-going", 1)));
+    let all = stdout(&exits(&site, "propose --file day --keep-going -o json", 1));
     assert_eq!(all.lines().count(), 24);
     for (nth, line) in all.lines().enumerate() {
         let line: Value = serde_json::from_str(line).expect("JSON");
@@ -111,7 +111,7 @@ fn a_look_alike_id_costs_its_line_and_its_character_is_named() {
     fs::write(&path, json!(lines).to_string()).expect("written");
     let _guard = crate::dev::ports_guard();
     let dev = run(&["dev", "--nodes=1", "--exit", "--input", path.to_str().expect("UTF-8")]);
-    let propose = exits(&site, "propose --file day", 1);
+    let propose = exits(&site, "propose --file day --keep-going", 1);
     for said in [stderr(&dev), stderr(&propose)] {
         assert!(said.contains("line 1, item 2: ") && said.contains("U+00A0"), "{said}");
     }

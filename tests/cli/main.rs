@@ -12,4 +12,5 @@ mod help;
 mod import;
 mod node;
 mod operator;
+mod propose_stops;
 mod wal;

@@ -138,7 +138,7 @@ async fn the_shell_leaves_the_limit_to_the_node_and_goes_on_after_a_refusal() {
         let node = cluster.leader().await;
         let (_edge, endpoint) = serve(node.clone(), None).await;
         let mut program = tokio::process::Command::new(crate::common::processes::BINARY);
-        program.args(["propose", "--serde", "--timeout", "60s", "--endpoint", &endpoint, "--file"]);
+        program.args(["propose", "--serde", "--keep-going", "--timeout", "60s", "--endpoint", &endpoint, "--file"]);
         let output = program.arg(&file).output().await.expect("it runs");
         assert_eq!(output.status.code(), Some(i32::from(!has_setting)), "{output:?}");
         assert_eq!(node.state().await.0, applied, "{output:?}");

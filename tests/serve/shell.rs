@@ -183,7 +183,7 @@ fn query(site: &Site, query: &str) -> Value {
 
 /// The exit code, and a line for each command.
 fn propose(site: &Site, args: &[&str]) -> (Option<i32>, Vec<Value>) {
-    let output = call(site, &[&["propose", "--serde", "--json"], args].concat());
+    let output = call(site, &[&["propose", "--serde", "--json", "--keep-going"], args].concat());
     eprint!("{}", stderr(&output));
     (output.status.code(), json_lines(&stdout(&output)))
 }
@@ -473,7 +473,9 @@ async fn the_propose_of_a_host_states_the_version_of_each_command() {
         let site = Site::new(1);
         let server = old.settings_file(site.config(1)).start().await.expect("started");
         let certs = site.path("certs").display().to_string();
-        let args = ["propose", plain, urgent, misspelt, wrong, plain, "--certs", &certs, "-e", &site.endpoint(1)];
+        let endpoint = site.endpoint(1);
+        let args =
+            ["propose", "--keep-going", plain, urgent, misspelt, wrong, plain, "--certs", &certs, "-e", &endpoint];
         let args = args.map(str::to_owned);
 
         let new = move || ServerBuilder::new(InMemory::<v2::Queue>::default).all_commands("2").run_with(args);

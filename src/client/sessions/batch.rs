@@ -65,7 +65,15 @@ impl Session {
         &self,
         commands: Vec<RouterCommand>,
     ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
-        self.propose_in_order(commands.into_iter().map(proto::RouterCommand::from)).await
+        self.propose_router_batch(commands, OnRefusal::Continue).await
+    }
+
+    pub(crate) async fn propose_router_batch(
+        &self,
+        commands: Vec<RouterCommand>,
+        on_refusal: OnRefusal,
+    ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
+        self.propose_in_order(commands.into_iter().map(proto::RouterCommand::from), on_refusal).await
     }
 
     /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
@@ -75,20 +83,23 @@ impl Session {
         &self,
         commands: Vec<Vec<u8>>,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
-        self.propose_encoded_batch(commands.into_iter().map(EncodedCommand::from_json).collect()).await
+        let commands = commands.into_iter().map(EncodedCommand::from_json).collect();
+        self.propose_encoded_batch(commands, OnRefusal::Continue).await
     }
 
     /// The commands must have the same encoding, which the call states once.
     pub(crate) async fn propose_encoded_batch(
         &self,
         commands: Vec<EncodedCommand>,
+        on_refusal: OnRefusal,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
-        self.propose_in_order(commands.into_iter()).await
+        self.propose_in_order(commands.into_iter(), on_refusal).await
     }
 
     async fn propose_in_order<C: Batched>(
         &self,
         commands: impl ExactSizeIterator<Item = C>,
+        on_refusal: OnRefusal,
     ) -> Result<Vec<Result<C::Response, ClientError>>, ClientError> {
         let count = commands.len();
         if count > BATCH {
@@ -99,7 +110,7 @@ impl Session {
         }
 
         let until = self.client.until();
-        let batch = Batch::new(commands.collect(), OnRefusal::Continue);
+        let batch = Batch::new(commands.collect(), on_refusal);
         let reserved = self.reserve(count as u64, until).await?;
         Ok(self.client.send_batch(batch, self.position(reserved.first), until).await)
     }
@@ -327,7 +338,7 @@ fn refusal_of_all<R>(replies: &[CommandReply<R>]) -> Option<&Outcome> {
 
 /// What becomes of the commands behind one that is refused for good, such as an invalid one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnRefusal {
+pub(crate) enum OnRefusal {
     Continue,
     Stop,
 }
@@ -350,7 +361,9 @@ impl<C: Batched> Batch<C> {
     /// The commands of the next attempt, if one is needed.
     fn open(&self) -> Option<Range<usize>> {
         let stops = |result: &Option<Result<C::Response, ClientError>>| match result {
-            Some(Err(error)) => self.on_refusal == OnRefusal::Stop && error.certainty() != Certainty::Applied,
+            // A command that the router has rejected is in the log.
+            Some(Err(error)) if matches!(error.certainty(), Certainty::Applied | Certainty::NoEffect) => false,
+            Some(Err(_)) => self.on_refusal == OnRefusal::Stop,
             _ => false,
         };
         let end = self.results.iter().position(stops).unwrap_or(self.results.len());
@@ -418,17 +431,18 @@ mod tests {
     #[test]
     fn a_batch_that_stops_at_a_refusal_repeats_only_the_commands_before_it() {
         let failure = |outcome| CommandReply::of_failure(Some(outcome));
-        let mut batch = Batch::new(vec![proto::RouterCommand::default(); 4], OnRefusal::Stop);
+        let mut batch = Batch::new(vec![proto::RouterCommand::default(); 5], OnRefusal::Stop);
         let replies = vec![
             CommandReply::Final(Err(ClientError::AnswerNotKept)),
+            failure(Outcome::Rejected(Default::default())),
             failure(Outcome::Unknown(Default::default())),
             failure(Outcome::Invalid(Default::default())),
             failure(Outcome::NotAppended(Default::default())),
         ];
 
         batch.settle(0, replies);
-        assert_eq!(batch.open(), Some(1..2));
-        batch.settle(1, vec![CommandReply::Final(Ok(ProposeResponse::default()))]);
+        assert_eq!(batch.open(), Some(2..3));
+        batch.settle(2, vec![CommandReply::Final(Ok(ProposeResponse::default()))]);
         assert_eq!(batch.open(), None);
     }
 }
