@@ -21,6 +21,15 @@ pub enum StartError {
     /// The peer listener or its credentials cannot be used; the message says what to do.
     #[error("{0}")]
     Transport(String),
+    /// The state machine of a sole voter has stopped at an entry of its log, so its state is incomplete.
+    #[error("{why}; a sole voter starts without its whole state only with `NodeBuilder::allow_stopped_replay`")]
+    #[non_exhaustive]
+    ReplayStopped {
+        /// The entry.
+        index: LogIndex,
+        /// The cause, and what to do about it.
+        why: String,
+    },
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),

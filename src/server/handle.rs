@@ -77,10 +77,11 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// ```
     ///
     /// # Errors
-    /// If a setting, a certificate, a directory or an address cannot be used.
+    /// If a setting, a certificate, a directory or an address cannot be used. A sole voter also fails if it cannot
+    /// apply its log, unless its [options](Self::node_options) [allow that](crate::NodeBuilder::allow_stopped_replay).
     pub async fn start(self) -> Result<Server<S>, ServerError> {
         let loaded = self.host.load(ServeArgs::without_flags());
-        let server = loaded.and_then(|(config, origins)| Server::spawn(self.host, config, &origins));
+        let server = loaded.and_then(|(config, origins)| Server::spawn(self.host, config, &origins, false));
         let server = server.map_err(ServerError)?;
         server.untyped_node().await?;
         Ok(Server { phase: server.phase, stop: server.stop, reloads: server.reloads, machine: PhantomData })
@@ -88,7 +89,8 @@ impl<S: StateMachine> ServerBuilder<S> {
 }
 
 impl Server<Untyped> {
-    pub(super) fn spawn(host: Host, config: Config, origins: &Origins) -> Result<Self, Failure> {
+    /// With `stays_up`, a sole voter serves even if its first replay stops.
+    pub(super) fn spawn(host: Host, config: Config, origins: &Origins, stays_up: bool) -> Result<Self, Failure> {
         let node = node_id(&config)?;
         let certificates = Certificates::new(&config, node)?;
         let cluster = certificates.peers()?.cluster();
@@ -109,6 +111,7 @@ impl Server<Untyped> {
             host: Arc::new(host),
             config,
             certificates,
+            stays_up,
             phase: publish.clone(),
             stop: stopped,
             reloads: requests,

@@ -84,8 +84,14 @@ pub(super) fn session_ids(host: &Host, config: &Config) -> Result<Option<Session
     Ok(Some(SessionIds::new(&secret)))
 }
 
-/// `opened` is called when the log is applied, before any client is served.
-pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -> Result<(AnyNode, Edge), Failure> {
+/// `opened` is called when the log is applied, before any client is served. With `stays_up`, a sole voter serves even
+/// if its replay stops, so that an operator can skip the entry.
+pub(super) async fn start(
+    host: &Host,
+    config: &Config,
+    stays_up: bool,
+    opened: impl FnOnce(),
+) -> Result<(AnyNode, Edge), Failure> {
     let Checked { node, cluster, edge: mut options, company_roles } = check(config).await?;
     let id = node.raft.node_id;
     let session_ids = session_ids(host, config)?;
@@ -108,6 +114,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
         shrink_segments(&mut node.log);
     }
     node.is_start_logged = true;
+    node.allows_stopped_replay |= stays_up;
     node.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
     let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
     let replica = open(host, config, owner).await?;

@@ -67,6 +67,8 @@ pub(super) struct Supervisor {
     pub(super) host: Arc<Host>,
     pub(super) config: Config,
     pub(super) certificates: Certificates,
+    /// Whether the next node may start with a stopped replay.
+    pub(super) stays_up: bool,
     pub(super) phase: watch::Sender<Phase>,
     /// Changes when the handle stops the server, and closes when it is dropped.
     pub(super) stop: watch::Receiver<()>,
@@ -84,9 +86,11 @@ impl Supervisor {
             let seen = Seen::now(&self.certificates);
             let opened = || drop(self.phase.send_replace(Phase::Changing));
             // A stop waits for the start, whose thread would otherwise keep the directory locked.
-            let (node, edge) = start(&self.host, &self.config, opened).await?;
+            let (node, edge) = start(&self.host, &self.config, self.stays_up, opened).await?;
             // The flag is for one start.
             self.config.wal.distrust_page_cache = false;
+            // An operator who has skipped one entry may have to skip another.
+            self.stays_up = true;
             self.phase.send_replace(Phase::Running(node.clone()));
 
             let (end, cancelled) = self.serve(&node, edge, seen, listener.as_ref()).await?;

@@ -98,7 +98,8 @@ impl<S: StateMachine> TestServer<S> {
         Ok(this)
     }
 
-    /// Stops the server, and starts `builder` on its data and at its endpoint, so that its clients keep working.
+    /// Stops the server, and starts `builder` on its data and at its endpoint, so that its clients keep working. If
+    /// the state machine stops at an entry of the log, the server stays up, and its node's status names that entry.
     ///
     /// # Panics
     /// As [`start`](Self::start).
@@ -114,6 +115,9 @@ impl<S: StateMachine> TestServer<S> {
 
         let restarted = async {
             self.server = start_in(&self.dir, &self.settings, builder).await?;
+            if self.server.node().await?.status().stopped_at.is_some() {
+                return Ok(());
+            }
             self.wait_until_leading().await
         };
         restarted.await.unwrap_or_else(|failure| panic!("the server does not start again: {failure}"));
@@ -180,7 +184,7 @@ async fn start_in<S: StateMachine>(
     let file = dir.path().join("node.toml");
     fs::write(&file, settings.to_string()).context(file.display())?;
     builder.host.isolate(file);
-    Ok(builder.start().await?)
+    Ok(builder.node_options(|node| node.allow_stopped_replay(true)).start().await?)
 }
 
 /// Adds the keys that a node of its own needs, unless the test has set them.

@@ -23,6 +23,7 @@ mod outbox;
 mod python;
 mod recover;
 mod refusals;
+mod refused_lines;
 #[cfg(feature = "testing")]
 mod request_memory;
 mod server;
@@ -31,6 +32,8 @@ mod shortages;
 mod shutdown;
 mod silent_source;
 mod start_lines;
+#[cfg(feature = "testing")]
+mod stopped_replay;
 mod support;
 mod tasks;
 #[cfg(feature = "testing")]

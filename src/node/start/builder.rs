@@ -174,6 +174,16 @@ impl NodeBuilder {
         self
     }
 
+    /// Lets a sole voter start although its state machine stops at an entry of its log, so that you can call
+    /// [`RaftNode::skip_entry`]. Off by default, since **its state then lacks that command and all later ones**.
+    /// [`RaftNode::status`] names the entry.
+    ///
+    /// A node with other voters always starts, because they may need its vote.
+    pub fn allow_stopped_replay(mut self, wanted: bool) -> Self {
+        self.options.allows_stopped_replay = wanted;
+        self
+    }
+
     /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then
     /// changes threads four times. It may help on machines with many cores if one thread is busy all the time.
     pub fn separate_driver(mut self, wanted: bool) -> Self {
@@ -218,8 +228,8 @@ impl NodeBuilder {
     /// then, your process gets a SIGURG, which is ignored unless you handle it.
     ///
     /// # Errors
-    /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
-    /// nothing on disk was damaged.
+    /// If a setting, the directory, the credentials or the listener cannot be used, or if a sole voter cannot apply its
+    /// log. The message says what to do, and nothing on disk was damaged.
     pub async fn start<S: StateMachine>(self, state_machine: S, cluster: Cluster) -> Result<RaftNode<S>, StartError> {
         launch::over_quic(self.options, any_replica(state_machine), cluster).await.map(AnyNode::into_typed)
     }

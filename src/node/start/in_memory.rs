@@ -36,7 +36,7 @@ impl NodeBuilder {
             segment_bytes: if self.options.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
             ..LogOptions::default()
         };
-        Box::pin(start_on(self.log(smallest).options, replica, cluster, open, attach))
+        Box::pin(start_on(self.log(smallest).allow_stopped_replay(true).options, replica, cluster, open, attach))
     }
 }
 

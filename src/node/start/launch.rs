@@ -256,6 +256,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     let founding = cluster.founding(&listed, &facts);
     let core = restored.core(me, settings(&context.options, me), founding, context.clock.now());
     let replayed = replay_end(&core);
+    let is_sole_voter = core.configuration().is_some_and(|members| members.is_quorum(|voter| voter == me));
 
     let to_applier = jobs.clone();
     let parts = Parts {
@@ -274,7 +275,14 @@ fn launch<M: Medium, N: RaftNetwork>(
     let driver = move || Driver::new(parts);
     let started = event_loop::start(driver, Arc::clone(&context), jobs.clone(), snapshotters, runtime);
     started.map_err(StartError::Thread)?;
-    replay(&context, replayed);
+    // Other voters may need this node's vote, also to skip the entry.
+    if let Err(error) = replay(&context, replayed)
+        && is_sole_voter
+        && !context.options.allows_stopped_replay
+    {
+        close(&context);
+        return Err(error);
+    }
     Ok(RaftNode::from_parts(context, jobs))
 }
 
@@ -286,11 +294,31 @@ fn replay_end(core: &RaftCore) -> LogIndex {
     core.last_applicable(known.unwrap_or_default())
 }
 
-/// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered. Ends early
-/// if the replica fails.
-fn replay(context: &NodeContext, last: LogIndex) {
+/// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered.
+///
+/// # Errors
+/// If the replica fails first.
+fn replay(context: &NodeContext, last: LogIndex) -> Result<(), StartError> {
     let ended = || *context.stopped.borrow() || context.published().failure.is_some();
     while context.applied_index() < last && !ended() {
+        std::thread::sleep(REPLAY_POLL);
+    }
+    if context.applied_index() >= last {
+        return Ok(());
+    }
+
+    let published = context.published();
+    let why = published.failure.clone().unwrap_or_else(|| "the node stopped while it applied its log".to_owned());
+    Err(match published.stopped_at {
+        Some(index) => StartError::ReplayStopped { index, why },
+        None => StartError::Storage(why),
+    })
+}
+
+/// Shuts down a node that gets no handle. Its directory and its port are then free for the host's next attempt.
+fn close(context: &NodeContext) {
+    context.inbox.request(Request::Shutdown);
+    while !*context.stopped.borrow() {
         std::thread::sleep(REPLAY_POLL);
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>)
         }
     }
 
-    let server = Server::spawn(host, config, &origins)?;
+    let server = Server::spawn(host, config, &origins, true)?;
     let reloading = async {
         while hangup.recv().await.is_some() {
             // The server logs what it refuses.

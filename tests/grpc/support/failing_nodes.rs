@@ -33,8 +33,8 @@ pub(crate) async fn quarantined(certs: &GeneratedCerts, dir: &tempfile::TempDir)
     foreign.propose(vec![0xff; 9]).await.expect("applied");
     foreign.shutdown().await;
     drop(foreign);
-    let node = RaftNode::new(config(), RouterStateMachine::new(), cluster(certs, dir)).await;
-    let node = node.expect("starts");
+    let builder = RaftNode::builder(config()).allow_stopped_replay(true);
+    let node = builder.start(RouterStateMachine::new(), cluster(certs, dir)).await.expect("starts");
     until("it stops there", || node.status().failure.is_some()).await;
     node
 }

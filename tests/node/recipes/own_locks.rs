@@ -143,17 +143,14 @@ async fn panic_in(places: &Places, reads_before: bool) -> Faulty {
 }
 
 #[tokio::test]
-async fn half_a_change_stays_if_the_node_has_a_view_and_the_next_start_succeeds() -> Outcome {
+async fn half_a_change_stays_if_the_node_has_a_view_and_the_next_start_fails() {
     let _guard = waiting_guard();
     let places = Places::new(1);
     let faulty = panic_in(&places, true).await;
     assert_eq!(keys(&faulty.table), ["a", "b", "bad"]);
 
-    let node = builder(patient(1)).start(Faulty::default(), places.cluster(1));
-    let node = watched(node.await?);
-    assert!(node.status().failure.is_some());
-    node.shutdown().await;
-    Ok(())
+    let started = builder(patient(1)).start(Faulty::default(), places.cluster(1)).await;
+    std::assert_matches!(started, Err(conveyor_raft::StartError::ReplayStopped { .. }));
 }
 
 #[tokio::test]
