@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tonic::codegen::Service as _;
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -18,6 +19,7 @@ use super::sessions::position::{Command, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{MachineAnswer, timeout_ms, write_query};
 use super::streams::machine::{MachineResult, NewCall, Route};
+use crate::grpc::details::{is_of_host, of_host};
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::{Invalid, MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
@@ -91,9 +93,10 @@ impl Client {
         let options = read_options(consistency);
         let answered = self.read_at_any_node(self.until(), options.at_least_index, |attempt| {
             let replied = self.send_query(&attempt, &query, options, encoding);
+            let is_last = attempt.is_last;
             async move {
                 match replied.await {
-                    Err(status) if is_about_the_query(&status) => Ok(Err(status)),
+                    Err(status) if is_about_the_query(&status, is_last) => Ok(Err(status)),
                     replied => replied.map(Ok),
                 }
             }
@@ -134,6 +137,8 @@ impl Client {
                 Some(Route::Stream(sent)) => match sent.outcome().await {
                     // Clients of several programs may share a stream, so only the unary call names the version.
                     StreamOutcome::Answered(Err(status)) if encoding.may_be_newer() && is_invalid(&status) => None,
+                    // Only a node writes outcomes, and its own refusals have a detail.
+                    StreamOutcome::Answered(Err(status)) if status.details().is_empty() => return Err(of_host(status)),
                     StreamOutcome::Answered(replied) => return replied,
                     // A proxy may have cut only the stream. The unary call shows whether the node is lost.
                     StreamOutcome::Lost(_) if link.is_connected() && Instant::now() < until => None,
@@ -206,8 +211,20 @@ fn is_invalid(status: &Status) -> bool {
     detail::<Invalid>(status).is_some()
 }
 
-/// The node's own refusals have a detail, and errors of the connection have a source.
-fn is_about_the_query(status: &Status) -> bool {
-    let passing = [Code::Unavailable, Code::Cancelled, Code::DeadlineExceeded];
-    status.details().is_empty() && status.source().is_none() && !passing.contains(&status.code())
+/// Whether this is a lasting error of the host's function. `is_last`: the other endpoints have failed already.
+fn is_about_the_query(status: &Status, is_last: bool) -> bool {
+    match status.code() {
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => false,
+        _ if is_of_host(status) => true,
+        // A node of 0.2.0 marks nothing. Proxies and broken responses have these codes too, so others are asked first.
+        Code::Internal | Code::Unknown | Code::ResourceExhausted => is_last && may_be_of_host(status),
+        _ => may_be_of_host(status),
+    }
+}
+
+/// The node's own refusals have a detail, errors of the connection have a source, and a proxy's page is not gRPC.
+fn may_be_of_host(status: &Status) -> bool {
+    let content_type = status.metadata().get("content-type");
+    let is_grpc = content_type.is_some_and(|named| named.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()));
+    is_grpc && status.details().is_empty() && status.source().is_none()
 }

@@ -1,5 +1,6 @@
 //! Reads of the whole state, from any node.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::Client;
 use super::connections::link::{Link, NODE_TIMEOUT};
 use super::connections::nodes::{Nodes, no_answer};
 use super::error::ClientError;
+use super::failures::is_missing_route;
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
 use super::sessions::position::request_with_founding;
 use crate::concurrency::lock;
@@ -112,6 +114,7 @@ impl Client {
             waits_for_index: at_least > 0,
             founding: self.inner.foundings.of_index(at_least),
             overdue: Mutex::default(),
+            failed: Mutex::default(),
         });
         let attempt = || Arc::clone(&read).attempt(&call);
         retry(until, true, &mut None, attempt).await
@@ -123,6 +126,8 @@ pub(super) struct ReadAttempt<'a> {
     pub(super) link: &'a Link,
     /// No attempt of this read came before.
     pub(super) is_first: bool,
+    /// Attempts came before, and every other endpoint has failed this read or is silent.
+    pub(super) is_last: bool,
     /// The founding of the cluster whose index the read asks for.
     pub(super) founding: Option<Incarnation>,
     pub(super) until: Instant,
@@ -144,6 +149,8 @@ struct ReadAttempts {
     /// The nodes that still work on it, in the order in which they were asked; `None` before the first attempt. They
     /// are not asked again, so a slow query runs once at each node at most.
     overdue: Mutex<Option<Vec<(String, Link)>>>,
+    /// The endpoints at which an attempt has failed.
+    failed: Mutex<BTreeSet<String>>,
 }
 
 impl ReadAttempts {
@@ -166,13 +173,15 @@ impl ReadAttempts {
             Ok(Ok(link)) => link,
             Ok(Err(why)) => {
                 self.nodes.not_accepted().map_or(Ok(()), Err)?;
+                lock(&self.failed).insert(endpoint);
                 return Ok(Attempt::again(why, 0));
             }
             Err(_) => return Ok(Attempt::again(no_answer(&endpoint), 0)),
         };
 
+        let is_last = !is_first && self.has_no_other_than(&endpoint);
         let mut called =
-            Box::pin(call(ReadAttempt { link: &link, is_first, founding: self.founding, until: self.until }));
+            Box::pin(call(ReadAttempt { link: &link, is_first, is_last, founding: self.founding, until: self.until }));
         // One timer serves both limits until the attempt is overdue.
         let overdue_at = Instant::now() + NODE_TIMEOUT;
         let end = self.until + GRACE;
@@ -199,7 +208,7 @@ impl ReadAttempts {
         };
 
         let is_of_earlier_founding = self.waits_for_index && detail::<Compacted>(&status).is_some();
-        if is_final(&status) || is_of_earlier_founding {
+        if (is_final(&status) && !is_missing_route(&status)) || is_of_earlier_founding {
             return Err(ClientError::Refused(Box::new(status)));
         }
 
@@ -214,7 +223,16 @@ impl ReadAttempts {
         }
 
         self.nodes.forget(&endpoint);
+        lock(&self.failed).insert(endpoint);
         Ok(Attempt::again(status.message(), 0))
+    }
+
+    fn has_no_other_than(&self, endpoint: &str) -> bool {
+        let failed = lock(&self.failed);
+        self.nodes
+            .endpoints()
+            .iter()
+            .all(|other| other == endpoint || failed.contains(other) || self.nodes.avoids(other))
     }
 
     fn next_endpoint(&self, is_first: bool) -> Option<String> {

@@ -513,6 +513,8 @@ fn exit_without_effect(status: &Status) -> Exit {
         | Code::Unknown
         | Code::Cancelled
         | Code::Internal => Exit::Unavailable,
+        // A proxy's page 404 may come while its node is away.
+        Code::Unimplemented if certainty(status) == Certainty::Unknown => Exit::Unavailable,
         _ if is_error_page(status) => Exit::Unavailable,
         _ => Exit::Failed,
     }

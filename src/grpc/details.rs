@@ -34,6 +34,8 @@ pub(crate) struct Any {
 }
 
 const TYPE_PREFIX: &str = "type.googleapis.com/";
+/// The mark is metadata, since the details are the host's, and a client of 0.2.0 takes any for the node's.
+const HOST_ERROR: &str = "conveyor-raft-host-error";
 
 /// The detail of type `M` in a status.
 ///
@@ -86,6 +88,17 @@ pub(crate) fn is_final(status: &Status) -> bool {
     // With this header, a node refuses a request that is not gRPC, so that request was not the caller's. After losing a
     // node, nginx may ask another one for its `error_page`, and return the answer.
     is_refusal && !status.metadata().contains_key(ALLOW.as_str())
+}
+
+/// Marks an error of the host's function for queries, whose code means what the host says.
+pub(crate) fn of_host(mut status: Status) -> Status {
+    status.metadata_mut().insert(HOST_ERROR, 1_u16.into());
+    status
+}
+
+/// Whether the status has the mark [`of_host`].
+pub(crate) fn is_of_host(status: &Status) -> bool {
+    status.metadata().contains_key(HOST_ERROR)
 }
 
 /// Whether tonic has derived the code from an HTTP status, as it does for a proxy's empty page. Only its

@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::client::connections::link::Link;
 use crate::client::connections::nodes::Nodes;
 use crate::client::error::ClientError;
+use crate::client::failures::is_missing_route;
 use crate::client::retry::NO_ANSWER;
 use crate::grpc::details::is_final;
 use crate::grpc::{WATCH_AFTER_KEY, WATCH_STREAM, at_least, detail, founding};
@@ -167,8 +168,7 @@ impl Client {
     /// lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a
     /// record several times, only the last change arrives.
     ///
-    /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
-    /// within 2 s, the state comes without them, and they follow as changes.
+    /// The first state has every command that was acknowledged before, as a linearizable read has.
     ///
     /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and
     /// the state again. One that began after an index fails with [`WatchFailure::Compacted`].
@@ -429,7 +429,8 @@ impl MachineWatcher {
             return Ok(());
         }
 
-        if status.code() == Code::Unimplemented {
+        let is_refusal = is_final(status) && !is_missing_route(status);
+        if is_refusal && status.code() == Code::Unimplemented {
             // During an upgrade, only some nodes serve watches.
             self.unsupported += 1;
             if self.unsupported < self.nodes.count() {
@@ -442,7 +443,7 @@ impl MachineWatcher {
         }
 
         // Without the detail `Compacted`, this code means a message above the limit, which every node would send.
-        if is_final(status) || status.code() == Code::OutOfRange {
+        if is_refusal || status.code() == Code::OutOfRange {
             let refused = ClientError::Refused(Box::new(status.clone()));
             return Err(WatchFailure::Refused(refused));
         }

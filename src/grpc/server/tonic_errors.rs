@@ -8,6 +8,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::requests::route_of;
+use crate::grpc::details::is_of_host;
 use crate::grpc::status::{invalid, unsupported};
 use crate::proto::backup_server;
 
@@ -37,12 +38,13 @@ pub(crate) fn with_details(status: Status) -> Status {
 
     let text = status.message();
     let mut typed = match status.code() {
+        Code::Unimplemented if text.is_empty() => unsupported("this node does not serve this call"),
+        Code::Unimplemented => unsupported(text),
+        _ if is_of_host(&status) => return status,
         // Errors of the services have details, so this is a message over the size limit.
         Code::OutOfRange => too_large(text),
         Code::ResourceExhausted if text.starts_with("Error decompressing: size limit") => too_large(text),
         Code::Internal if MALFORMED.iter().any(|begin| text.starts_with(begin)) => invalid("message", text),
-        Code::Unimplemented if text.is_empty() => unsupported("this node does not serve this call"),
-        Code::Unimplemented => unsupported(text),
         _ => return status,
     };
 

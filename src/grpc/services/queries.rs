@@ -21,6 +21,7 @@ use super::consistency::at;
 use super::handlers::Handlers;
 use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::details::of_host;
 use crate::grpc::server::tonic_errors::with_details;
 use crate::grpc::status::{gone, unread};
 use crate::node::panics::guarded;
@@ -238,7 +239,8 @@ impl Queries {
         let ask = || (self.handlers.answer)(&query.caller, &state.view, &query.bytes);
         let answer = with_rules(self.handlers.rules(query.origin), || guarded("query", ask));
         let panicked = |_| Status::internal("the query panicked; see the log of the node");
-        Ok(MachineReadResponse { answer: answer.map_err(panicked)?.map_err(with_details)?, at: Some(at(state)) })
+        let answer = answer.map_err(panicked).flatten().map_err(|status| with_details(of_host(status)))?;
+        Ok(MachineReadResponse { answer, at: Some(at(state)) })
     }
 }
 

@@ -9,6 +9,7 @@ pub(super) mod hedges;
 pub(super) mod histories;
 pub(super) mod load;
 pub(super) mod members;
+mod query_errors;
 pub(super) mod retries;
 pub(super) mod silence;
 pub(super) mod watches;
