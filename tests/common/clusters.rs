@@ -23,10 +23,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// options, and most in the unit tests, have one on a small machine.
 pub(crate) const NETWORK_THREADS: usize = 4;
 
-/// On the RAM disk where there is one: elections then do not wait for a busy disk.
+/// In the quick tier only every third node has [`NETWORK_THREADS`], which cost an idle node half as much again as one.
+pub(crate) fn network_threads(node: NodeId) -> usize {
+    if node.is_multiple_of(3) { NETWORK_THREADS } else { by_tier(1, NETWORK_THREADS) }
+}
+
+/// On the RAM disk where there is one: elections then do not wait for a busy disk. An optimised build would refuse it.
 pub(crate) fn folder() -> TempDir {
     let ram = Path::new("/dev/shm");
-    let dir = if ram.is_dir() { tempfile::tempdir_in(ram) } else { tempfile::tempdir() };
+    let dir = if ram.is_dir() && cfg!(debug_assertions) { tempfile::tempdir_in(ram) } else { tempfile::tempdir() };
     dir.expect("a folder")
 }
 
@@ -36,12 +41,13 @@ pub(crate) fn config(node_id: NodeId) -> RaftConfig {
 
 /// With election timeouts that a busy machine keeps, for tests that need one leader all the time.
 pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
-    RaftConfig { election_timeout_min_ms: 1_500, election_timeout_max_ms: 2_500, heartbeat_interval_ms: 100, node_id }
+    RaftConfig { election_timeout_min_ms: 1_500, election_timeout_max_ms: 2_500, heartbeat_interval_ms: 200, node_id }
 }
 
-/// The default options, but for [`NETWORK_THREADS`].
+/// The default options, but for [`network_threads`].
 pub(crate) fn threaded(config: RaftConfig) -> NodeBuilder {
-    RaftNode::builder(config).network_threads(NETWORK_THREADS)
+    let threads = network_threads(config.node_id);
+    RaftNode::builder(config).network_threads(threads)
 }
 
 /// A transport with [`NETWORK_THREADS`].
@@ -80,6 +86,9 @@ impl Places {
 
     /// The first `founders` nodes form the cluster, the others up to `all` wait to be added.
     pub(crate) fn growing(founders: u64, all: u64) -> Self {
+        if all > 1 {
+            super::permits::take();
+        }
         let ids: Vec<_> = (1..=all).collect();
         let address = |_| SocketAddr::from(([127, 0, 0, 1], super::ports::reserve()));
         Self {

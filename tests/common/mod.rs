@@ -11,6 +11,7 @@ pub(crate) mod counters;
 pub(crate) mod noise;
 pub(crate) mod open_log;
 pub(crate) mod own_process;
+pub(crate) mod permits;
 pub(crate) mod ports;
 #[cfg(feature = "cli")]
 pub(crate) mod processes;
@@ -49,6 +50,7 @@ pub(crate) struct TestGuard {
     // Dropped in this order: the next test gets the lock when the nodes of this one are at rest.
     _watched: rest::Watched,
     _lock: Option<File>,
+    _permit: Option<permits::Permit>,
 }
 
 /// Takes the lock for a test that asserts a short time or keeps processors busy. At most one such test runs at
@@ -60,9 +62,10 @@ pub(crate) fn real_time_guard() -> TestGuard {
     guard_at(Path::new(env!("CARGO_TARGET_TMPDIR")))
 }
 
-/// For a test that mostly waits, with timeouts that a busy machine keeps: it runs beside any others.
+/// For a test that mostly waits, with timeouts that a busy machine keeps: it runs beside others. Its first cluster
+/// waits for a [permit](permits).
 pub(crate) fn waiting_guard() -> TestGuard {
-    TestGuard { _watched: rest::Watched::begin(), _lock: None }
+    TestGuard { _watched: rest::Watched::begin(), _lock: None, _permit: Some(permits::Permit::when_needed()) }
 }
 
 /// The same as [`real_time_guard`] with a lock in `dir`.
@@ -70,7 +73,7 @@ pub(crate) fn guard_at(dir: &Path) -> TestGuard {
     fs::create_dir_all(dir).expect("the target directory can be written");
     let lock = File::create(dir.join("real-time.lock")).expect("the lock file can be made");
     lock.lock().expect("the lock file can be locked");
-    TestGuard { _watched: rest::Watched::begin(), _lock: Some(lock) }
+    TestGuard { _watched: rest::Watched::begin(), _lock: Some(lock), _permit: None }
 }
 
 /// Whether a test can go on: it prints `skipped: needs ...` and the test should return if not.

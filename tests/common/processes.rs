@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::clusters::NETWORK_THREADS;
+use super::clusters::network_threads;
 use super::ports::reserve;
 
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_conveyor-raft");
@@ -17,9 +17,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For clusters without `[raft]` settings: with the default timeouts a busy machine changes leaders.
 const PATIENT_ELECTIONS: [(&str, &str); 3] = [
-    ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "100"),
-    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "900"),
-    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "1300"),
+    ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "200"),
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "1000"),
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "1400"),
 ];
 
 /// Names a host of the router, which then runs the commands that it shares with the program.
@@ -81,6 +81,7 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new(nodes: u64) -> Self {
+        super::permits::take();
         let dir = super::clusters::folder();
         let all: Vec<u64> = (1..=nodes).collect();
         certs_init(&dir.path().join("certs"), &all);
@@ -209,11 +210,7 @@ impl Site {
     /// Starts a node with another build of the program.
     pub(crate) fn start_program(&self, program: &str, node: u64) -> Running {
         let mut command = Command::new(program);
-        // An earlier release refuses the key.
-        if program == BINARY || program == host() {
-            let threads = NETWORK_THREADS.to_string();
-            command.env("CONVEYOR_RAFT__NODE__NETWORK_THREADS", threads);
-        }
+        command.env("CONVEYOR_RAFT__NODE__NETWORK_THREADS", network_threads(node).to_string());
         self.spawn(command.args(["serve", "--config"]).arg(self.config(node)), node)
     }
 

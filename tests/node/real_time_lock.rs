@@ -1,4 +1,4 @@
-//! The lock of real-time tests in `tests/common`.
+//! The lock of real-time tests, and the permits of clusters, in `tests/common`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,6 +23,19 @@ fn only_one_thread_holds_the_lock() {
         }
     });
     assert_eq!(most.load(Ordering::SeqCst), 1);
+}
+
+#[test]
+fn a_cluster_waits_until_a_permit_is_given_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let take = || common::permits::lock_one_of(2, dir.path());
+    let [first, _second] = [take(), take()];
+    std::thread::scope(|scope| {
+        let third = scope.spawn(take);
+        std::thread::sleep(Duration::from_millis(50));
+        assert!(!third.is_finished());
+        drop(first);
+    });
 }
 
 #[test]

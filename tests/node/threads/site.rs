@@ -99,7 +99,7 @@ impl Site {
             chunk_bytes: 512,
             ..SnapshotOptions::default()
         };
-        let builder = clusters::builder(config).snapshots(snapshots);
+        let builder = clusters::builder(config).network_threads(clusters::NETWORK_THREADS).snapshots(snapshots);
         let node = builder.lease_reads(1000);
         ends("a start", node.start(Ledger::default(), self.places.cluster(id))).await
     }
