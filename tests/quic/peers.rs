@@ -272,7 +272,7 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
         let under_way: Vec<_> = (0..MOST).map_while(|_| dial().ok()).collect();
         let over = dial();
         // On a busy machine the node gives the first ones up before the last has come.
-        if begun.elapsed() < Duration::from_millis(1500) {
+        if begun.elapsed() < Duration::from_millis(7500) {
             assert_eq!(under_way.len(), MOST, "there is room for each");
             assert!(over.is_err(), "one too many");
             assert_eq!(ends.count("overloaded"), refused + 1);

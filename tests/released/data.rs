@@ -20,6 +20,7 @@ use tempfile::TempDir;
 
 use crate::common::certs::{Leaf, ca_of};
 use crate::common::clusters::leader;
+use crate::common::test_tier::by_tier;
 use crate::told::{Release, releases_with};
 use crate::{common, told, write};
 
@@ -53,7 +54,9 @@ fn credentials(cluster: ClusterId) -> Credentials {
 }
 
 async fn start(dir: &Path, cluster: ClusterId) -> RaftNode {
-    let log = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
+    // A node fills two segments with zeros as it starts, and each release has four starts.
+    let segment_bytes = by_tier(8 << 20, LogOptions::default().segment_bytes);
+    let log = LogOptions { segment_bytes, allow_unsupported_fs: true, ..LogOptions::default() };
     let node = RaftNode::builder(RaftConfig::default()).log(log);
     let alone = Cluster::single(dir, credentials(cluster));
     let node = node.start(RouterStateMachine::new(), alone).await;
