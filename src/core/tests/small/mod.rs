@@ -87,8 +87,8 @@ fn first_states(name: &str, bounds: Bounds, notes: &[Note]) {
     search(name, bounds, states, notes);
 }
 
-/// A whole world takes seconds, so `cargo test` leaves the rest of this one to `.ci/run`.
-fn all_states_in_ci(name: &str, bounds: Bounds, notes: &[Note]) {
+/// A whole world takes seconds, so the quick tier searches only the first states of this one.
+fn all_states_in_long_tier(name: &str, bounds: Bounds, notes: &[Note]) {
     by_tier::<fn(_, _, _)>(first_states, all_states)(name, bounds, notes);
 }
 
@@ -132,7 +132,7 @@ fn small_scope_a_client_in_two_terms() {
 fn small_scope_power_cuts() {
     let bounds = Bounds { max_term: 3, crashes: 3, ..BASE };
     let notes = [Note::Elected, Note::Committed, Note::LostWrites];
-    all_states_in_ci("power cuts", bounds, &notes);
+    all_states_in_long_tier("power cuts", bounds, &notes);
 }
 
 #[test]
@@ -157,21 +157,21 @@ fn small_scope_streams() {
 fn small_scope_bursts() {
     let bounds = Bounds { bursts: true, ..BASE };
     let notes = [Note::ElectedLater, Note::CommittedOlderTerm, Note::Truncated];
-    all_states_in_ci("bursts", bounds, &notes);
+    all_states_in_long_tier("bursts", bounds, &notes);
 }
 
 #[test]
 fn small_scope_pre_votes() {
     let bounds = Bounds { max_term: 3, pre_votes: 2, ..BASE };
     let notes = [Note::Elected, Note::Committed];
-    all_states_in_ci("pre-votes", bounds, &notes);
+    all_states_in_long_tier("pre-votes", bounds, &notes);
 }
 
 #[test]
 fn small_scope_logs_apart() {
     let bounds = Bounds { start: APART, max_term: 5, append_entries: 1, ..BASE };
     let notes = [Note::Elected, Note::Truncated, Note::CommittedOlderTerm];
-    all_states_in_ci("logs apart", bounds, &notes);
+    all_states_in_long_tier("logs apart", bounds, &notes);
 }
 
 #[test]
