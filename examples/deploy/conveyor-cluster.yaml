@@ -4,8 +4,12 @@
 #
 #   docker build -f examples/deploy/Dockerfile --build-arg RUN_AS=0:0 -t conveyor-raft:0.3.0-root .
 #
-# Port 50051 is plain text, as the operator's probes and the sidecars require: whoever reaches it can write. The
-# network policy below restricts it, provided that the cluster's network plugin enforces policies.
+# Port 50051 is plain text, as the operator's probes and the sidecars require: every program that reaches it can write.
+# The network policy below restricts it, provided that the cluster's network plugin enforces policies. The nodes start
+# only from an image of your own that allows plain text, here conveyor-raft:0.3.0-plain:
+#
+#   FROM conveyor-raft:0.3.0-root
+#   ENV CONVEYOR_RAFT__EDGE__ALLOW_PLAINTEXT_ANYWHERE=true
 #
 # The definitions in the operator's deploy/crds have the kind EtlRouterCluster only. Install those that
 # `conveyor-etl-operator --crd` prints instead, and allow `conveyorclusters` in the operator's role. Kubernetes 1.34
@@ -18,14 +22,13 @@ spec:
   # Pods added later join as learners. In the pod of any voter, for shop-3:
   #   conveyor-raft members promote 4 --endpoint unix:/data/operator.sock
   replicas: 3
-  image: conveyor-raft:0.3.0-root
+  image: conveyor-raft:0.3.0-plain
   storage:
     storageClass: standard
     size: 10Gi
   # Keep to one entry. The operator writes several in random order, and each change of order restarts all pods. Put
-  # other settings into an image of your own. For Conveyor's `backup` commands, through
+  # other settings into your image. For Conveyor's `backup` commands, through
   # `kubectl port-forward shop-0 9090:9091`, that is:
-  #   FROM conveyor-raft:0.3.0-root
   #   ENV CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN=127.0.0.1:9091
   env:
     # The output of `conveyor-raft certs secret`. The operator passes literal values only: restrict who may read this

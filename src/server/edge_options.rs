@@ -88,6 +88,13 @@ pub(super) async fn options(config: &Config, identity: Option<EdgeIdentity>) -> 
         let address = resolve("[edge] listen", &edge.listen).await?;
         let may_be_plain = address.ip().is_loopback() || edge.allow_plaintext_anywhere;
         if edge.plaintext == Plaintext::Loopback && !may_be_plain {
+            if config.peers.in_operator_pod() {
+                return Err(Failure::new(format!(
+                    "Conveyor's programs need plain text at {address}, where every program that reaches the port could \
+                     read and change the state: restrict the port with a network policy, and then allow it in the \
+                     image with `ENV CONVEYOR_RAFT__EDGE__ALLOW_PLAINTEXT_ANYWHERE=true`"
+                )));
+            }
             return Err(EdgeError::PlainElsewhere(EdgeAddress::Tcp(address)).into());
         }
     }

@@ -253,7 +253,15 @@ async fn the_operators_variables_volume_and_config_map_give_all_settings() {
         let output = command.output().await.expect("runs");
         (output.status.success(), stdout(&output) + &stderr(&output))
     };
+
+    // Only the user opens the port to callers without a certificate, with the line that the refusal names.
+    let allowed = ("CONVEYOR_RAFT__EDGE__ALLOW_PLAINTEXT_ANYWHERE", "true");
     let (accepted, shown) = check(&[]).await;
+    let cure = format!("ENV {}={}", allowed.0, allowed.1);
+    assert!(!accepted && shown.contains(&cure) && shown.contains("network policy"), "{shown}");
+    assert!(include_str!("../../docs/conveyor/moving.md").contains(&cure));
+
+    let (accepted, shown) = check(&[allowed]).await;
     assert!(accepted && !shown.contains(&set.secret), "{shown}");
     for line in [
         "[node] data_dir = \"/data/conveyor-raft\"",
@@ -271,7 +279,8 @@ async fn the_operators_variables_volume_and_config_map_give_all_settings() {
         (("CONVEYOR_RAFT_SECRET", ""), false, "certs secret"),
         (("CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN", "0.0.0.0:1"), false, "not a loopback"),
     ] {
-        let (accepted, shown) = check(&[variable]).await;
+        let variables = if expected { vec![variable] } else { vec![variable, allowed] };
+        let (accepted, shown) = check(&variables).await;
         assert!(accepted == expected && shown.contains(words), "{variable:?}: {shown}");
     }
 }

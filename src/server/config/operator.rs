@@ -3,8 +3,6 @@
 
 use std::path::Path;
 
-use toml::Value;
-
 use super::settings::Settings;
 use crate::text::read_text;
 
@@ -30,12 +28,10 @@ pub(super) fn fill(settings: &mut Settings) -> Result<(), String> {
     // Clients in plain text cannot change members.
     settings.set_default("edge", "operator_socket", "/data/operator.sock", ORIGIN)?;
 
-    // The operator's probes, like the operator and the sidecars, cannot use TLS.
+    // The operator's probes, like the operator and the sidecars, cannot use TLS. They also need
+    // `allow_plaintext_anywhere`, which is left to the user, since only a network policy makes it safe.
     if settings.get("edge", "cert").is_none() && !settings.has_company("edge") {
         settings.set_default("edge", "plaintext", "loopback", ORIGIN)?;
-    }
-    if settings.get("edge", "plaintext").and_then(Value::as_str) == Some("loopback") {
-        settings.set_default("edge", "allow_plaintext_anywhere", true, ORIGIN)?;
     }
     Ok(())
 }
