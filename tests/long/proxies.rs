@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::sleep;
 
-use crate::common::processes::{BINARY, Running, Site, TIMEOUT};
+use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
 use crate::common::wait::eventually;
 use crate::common::{self, has_program, needs, ports};
 use crate::hosts::{example, service::Map};
@@ -204,7 +204,12 @@ struct Proxy(Child);
 impl Proxy {
     /// `extra` is added to the configuration of nginx.
     fn start(site: &Site, program: &str, port: u16, extra: &str) -> Self {
-        let (_, block) = PAGE.split_once(&format!("```{program}\n")).expect("a block");
+        Self::of_section("## Without TLS", site, program, port, extra)
+    }
+
+    fn of_section(heading: &str, site: &Site, program: &str, port: u16, extra: &str) -> Self {
+        let (_, section) = PAGE.split_once(heading).expect("a section");
+        let (_, block) = section.split_once(&format!("```{program}\n")).expect("a block");
         let (block, _) = block.split_once("```").expect("its end");
         let ports = site.ports.iter().map(|(_, clients)| *clients);
         let mut config = block.to_owned();
@@ -439,4 +444,51 @@ async fn a_service_behind_nginx() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_behind_nginx_with_a_page_for_errors() {
     run("nginx", Machine::Own, "error_page 500 502 503 504 /50x.html;").await;
+}
+
+#[test]
+fn callers_keep_their_names_and_roles_behind_the_proxy_for_tls() {
+    if !needs("haproxy", has_program("haproxy")) {
+        return;
+    }
+    let ledger = example("ledger");
+    let _guard = common::waiting_guard();
+    let (site, port) = (Site::new(3), ports::reserve());
+    let run =
+        |args: &str| Command::new(&ledger).args(args.split(' ')).current_dir(&site.dir).output().expect("it runs");
+    assert!(run("certs secret --out sessions").status.success());
+    for name in ["ann", "bob"] {
+        assert!(run(&format!("certs client {name} --role writer --dir certs")).status.success());
+    }
+    let mut nodes = Vec::from_iter((1..=3).map(|node| {
+        site.reset(node, "[peers]\n", "[peers]\nsession_secret_file = 'sessions'\n");
+        site.start_program(&ledger, node)
+    }));
+    let _proxy = Proxy::of_section("## With TLS", &site, "haproxy", port, "");
+
+    let call = |name: &str, args: &str| {
+        let files = format!("--ca certs/client-ca.pem --cert certs/clients/{name}.pem --key certs/clients/{name}.key");
+        let output = run(&format!("{args} {files} --timeout 30 -e https://127.0.0.1:{port}"));
+        stdout(&output) + &stderr(&output)
+    };
+    let act = |name, action: &str| call(name, &format!("propose --forward {{\"action\":{action}}}"));
+    let deposit = r#"{"Deposit":{"account":"savings","amount":4711}}"#;
+    let transfer = r#"{"Transfer":{"from":"savings","to":"pocket","amount":1}}"#;
+    for (name, action, expected) in [
+        ("ann", r#"{"Open":{"account":"savings"}}"#, "Ok"),
+        ("bob", r#"{"Open":{"account":"pocket"}}"#, "Ok"),
+        ("ann", deposit, "only operators"),
+        ("operator", deposit, "Ok"),
+        ("bob", transfer, "NotYourAccount"),
+    ] {
+        let said = act(name, action);
+        assert!(said.contains(expected), "{name}, {action}: {said}");
+    }
+
+    nodes.remove(0).kill();
+    assert!(act("ann", transfer).contains("Ok"));
+    for (name, expected) in [("ann", "4710"), ("bob", "no account")] {
+        let said = call(name, "query \"savings\"");
+        assert!(said.contains(expected), "{name}: {said}");
+    }
 }
