@@ -39,6 +39,8 @@ mod options;
 #[cfg(feature = "grpc")]
 pub(crate) mod queries;
 #[cfg(feature = "grpc")]
+mod redaction;
+#[cfg(feature = "grpc")]
 mod refusal_size;
 #[cfg(feature = "grpc")]
 pub(crate) mod serve;

@@ -60,7 +60,8 @@ pub struct EdgeOptions {
     pub security: EdgeSecurity,
     /// Limits.
     pub limits: EdgeLimits,
-    /// Roles by client name that are lower than those in the certificates.
+    /// Roles by client name that are lower than those in the certificates. The edge does not start with a name that the
+    /// cluster's CA cannot issue, unless it is among the [company's](super::EdgeBuilder::company_roles).
     pub roles: BTreeMap<String, Role>,
     /// Settings of the service `Backup`; without them it is not served.
     pub backup: Option<BackupOptions>,
@@ -89,6 +90,18 @@ pub enum EdgeError {
     /// A role that is not available without TLS.
     #[error("without TLS the highest role is writer, not {0}")]
     PlainRole(Role),
+    /// A key of [`EdgeOptions::roles`] that would lower no role.
+    #[error(
+        "no client can have the name {0:?}: write it as in the client's certificate, in lower-case letters, digits \
+         and hyphens, or as in company_roles"
+    )]
+    RoleName(String),
+    /// Watches without a rule, beside queries that know their caller.
+    #[error(
+        "this program's queries know their caller, but its watches would show all records to every reader: add a \
+         rule with `authorize_watches`, which can be `|_, _| Ok(())` if all records are public"
+    )]
+    NoWatchRule,
     /// TLS or loopback settings for a unix socket.
     #[error("{0} is a unix socket, which is served without TLS and for this user only")]
     UnixElsewhere(EdgeAddress),

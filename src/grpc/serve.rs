@@ -115,7 +115,7 @@ impl Edge {
 
     /// Replaces certificate, client CAs and revocation lists of the running edge. New connections use the new ones.
     /// Open connections are closed if their certificate is revoked or leads to no CA of the new bundle, but not if it
-    /// has expired. A connection with a company's certificate ends at that expiry by itself. Does nothing without TLS.
+    /// has expired, since a connection ends at that expiry by itself. Does nothing without TLS.
     ///
     /// A certificate that a list of the cluster's own CAs has named stays revoked, even if a later list lacks it.
     ///
@@ -466,7 +466,9 @@ impl EdgeBuilder {
         mut handlers: Handlers,
     ) -> Result<Edge, EdgeError> {
         handlers.allows_unknown_fields = self.allows_unknown_fields;
-        if !self.serves_watches {
+        if self.serves_watches {
+            handlers.may_serve_watches()?;
+        } else {
             handlers.open_watch = Watches::not_served;
         }
 
@@ -527,6 +529,7 @@ impl EdgeBuilder {
         }
 
         let roles = Roles::new(self.options.roles.clone()).with_names_of(&self.company_roles);
+        let roles = roles.map_err(EdgeError::RoleName)?;
         let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
         let mut routes = self.hosted.add_to(routes, &roles)?;
 

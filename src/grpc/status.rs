@@ -15,6 +15,7 @@ use crate::types::Limit;
 
 use super::details::{RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
+use super::redaction::{is_disk_full, without_cause};
 use super::refusal_size::shorten_text;
 
 /// Why a follower that lags has no answer to a command.
@@ -22,7 +23,8 @@ pub(crate) const BEHIND: &str = "the command is committed, but this node is behi
                                  before the deadline; continue at another node";
 
 /// Converts the error to the code and detail that this crate's client edge returns, for servers of your own. The
-/// edge also knows whether the caller's deadline has passed, and the leader when this node stops.
+/// edge also knows whether the caller's deadline has passed, and the leader when this node stops. The cause of a failed
+/// replica is left out, since it can quote any value of the state.
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
         let text = error.to_string();
@@ -44,15 +46,6 @@ impl From<Stale> for Status {
 /// The outcome of a command that has no response.
 pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) -> Outcome {
     let not_applied = Certainty::NotApplied as i32;
-    let replica_failed = |what_to_do| {
-        let leader = leader();
-        Outcome::ReplicaFailed(ReplicaFailed {
-            what_to_do,
-            leader_id: leader.node.unwrap_or_default(),
-            leader_endpoint: leader.endpoint,
-            certainty: not_applied,
-        })
-    };
     match error {
         ProposeError::NotLeader(hint) => Outcome::NotLeader(not_leader(hint)),
         ProposeError::Overloaded { limit, retry_after_ms } => Outcome::Overloaded(overload(limit, retry_after_ms)),
@@ -72,11 +65,23 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
             message: error.to_string(),
             ..SessionRefused::default()
         }),
-        ProposeError::ShuttingDown => replica_failed("the node is shutting down; ask another one".to_owned()),
-        ProposeError::Failed(why) => {
-            replica_failed(format!("the replica has failed: {why}; fix the cause, then restart the node"))
-        }
+        ProposeError::ShuttingDown => not_served("the node is shutting down; ask another one".to_owned(), leader()),
+        ProposeError::Failed(why) => replica_failed(&without_cause(&why), leader()),
     }
+}
+
+fn replica_failed(why: &str, leader: LeaderHint) -> Outcome {
+    not_served(format!("the replica has failed: {why}; fix the cause, then restart the node"), leader)
+}
+
+/// A refusal after which a client connects again, and repeats the calls that have no outcome.
+pub(crate) fn not_served(what_to_do: String, leader: LeaderHint) -> Outcome {
+    Outcome::ReplicaFailed(ReplicaFailed {
+        what_to_do,
+        leader_id: leader.node.unwrap_or_default(),
+        leader_endpoint: leader.endpoint,
+        certainty: Certainty::NotApplied as i32,
+    })
 }
 
 /// Describes a command without a response, using the leader and the failure that `node` knows.
@@ -91,6 +96,14 @@ pub(crate) fn failure_at<S>(node: &RaftNode<S>, error: ProposeError) -> Outcome 
 /// The node has failed or was closed.
 pub(crate) fn gone<S>(node: &RaftNode<S>) -> Status {
     status(failure_at(node, ProposeError::ShuttingDown), false)
+}
+
+/// As [`gone`], with the cause of a failure, for the calls of operators.
+pub(crate) fn gone_with_cause<S>(node: &RaftNode<S>) -> Status {
+    match node.status().failure {
+        Some(why) => status(replica_failed(&why, node.leader()), false),
+        None => stopping(node.leader()),
+    }
 }
 
 /// The node is shutting down.
@@ -127,13 +140,7 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
         }
         Outcome::SessionRefused(detail) => with_detail(Code::FailedPrecondition, detail.message.clone(), &detail),
         Outcome::ReplicaFailed(detail) => {
-            // Failures of the node are texts; a full disk has a code of its own.
-            let full = ["No space left", "disk full"];
-            let code = if full.iter().any(|text| detail.what_to_do.contains(text)) {
-                Code::ResourceExhausted
-            } else {
-                Code::Unavailable
-            };
+            let code = if is_disk_full(&detail.what_to_do) { Code::ResourceExhausted } else { Code::Unavailable };
             with_detail(code, detail.what_to_do.clone(), &detail)
         }
     }

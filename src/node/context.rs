@@ -13,6 +13,7 @@ use super::apply::applied::{Applied, Summary};
 use super::apply::apply_time::ApplyTime;
 use super::apply::digests::StateDigests;
 use super::apply::replica_error::ViewError;
+use super::apply::sessions::SessionSummary;
 use super::apply::state_view::StateView;
 use super::apply::store_views::Opened;
 use super::clock::Clock;
@@ -114,6 +115,9 @@ pub(crate) struct NodeContext {
     pub(crate) view: Arc<dyn DynView>,
     /// Sessions that are open in the applied state. The applier writes it.
     sessions: AtomicU64,
+    /// The other parts of the [`SessionSummary`]. They are written in this order, and before the applied index.
+    pub(super) newest_unbound_session: AtomicU64,
+    pub(super) binds_sessions: AtomicBool,
     /// Turns that the event loop has finished, which only it writes. A count and not a time: neither a clock that jumps
     /// nor a machine that slept may look like a driver that hangs.
     turns: AtomicU64,
@@ -185,6 +189,7 @@ impl NodeContext {
         let machine = view.machine();
         let in_use = InUse::default();
         let labels = NodeLabels::new(cluster, me.node);
+        let sessions = view.sessions();
 
         Self {
             machine,
@@ -208,7 +213,9 @@ impl NodeContext {
             transport: parts.transport,
             hub: parts.hub,
             published: Mutex::default(),
-            sessions: AtomicU64::new(view.count_sessions() as u64),
+            sessions: AtomicU64::new(sessions.open as u64),
+            newest_unbound_session: AtomicU64::new(sessions.newest_unbound),
+            binds_sessions: AtomicBool::new(sessions.binds),
             turns: AtomicU64::new(0),
             view,
             leaving: AtomicBool::new(false),
@@ -293,8 +300,10 @@ impl NodeContext {
         self.machine.import_needs_room
     }
 
-    pub(crate) fn set_sessions(&self, count: usize) {
-        self.sessions.store(count as u64, Ordering::Relaxed);
+    pub(crate) fn set_sessions(&self, sessions: SessionSummary) {
+        self.sessions.store(sessions.open as u64, Ordering::Relaxed);
+        self.newest_unbound_session.store(sessions.newest_unbound, Ordering::Release);
+        self.binds_sessions.store(sessions.binds, Ordering::Release);
     }
 
     pub(crate) fn sessions(&self) -> u64 {

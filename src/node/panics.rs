@@ -11,6 +11,13 @@ pub(crate) struct Panicked {
     text: String,
 }
 
+impl Panicked {
+    /// What the sender of a command is told. The text of the panic can quote any value, so it stays in the log.
+    pub(crate) fn without_text(&self) -> String {
+        format!("`{}` failed: it panicked; see the log of the node", self.method)
+    }
+}
+
 /// Calls a method of the state machine that cannot change the state, so that the node may go on after its panic.
 #[inline]
 pub(crate) fn guarded<T>(method: &'static str, call: impl FnOnce() -> T) -> Result<T, Panicked> {

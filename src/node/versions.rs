@@ -17,7 +17,7 @@ pub(crate) fn needed_by<S: StateMachine>(command: &S::Command) -> Result<u16, Co
     match guarded("command_version", || S::command_version(command)) {
         Ok(needed) if needed <= *S::VERSIONS.end() => Ok(needed),
         Ok(needed) => Err(refusal(format!("needs version {needed}, which is beyond the state machine's `VERSIONS`"))),
-        Err(panic) => Err(refusal(panic.to_string())),
+        Err(panic) => Err(refusal(panic.without_text())),
     }
 }
 

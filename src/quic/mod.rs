@@ -60,6 +60,8 @@ pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
 pub use compression::PeerCompression;
 pub use congestion::CongestionControl;
+#[cfg(feature = "grpc")]
+pub(crate) use identity::is_name;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 #[cfg(feature = "client")]
 pub(crate) use names::resolve;

@@ -94,16 +94,24 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// Answers the [queries of clients](crate::client::Client::query), as in the [module's example](super). `answer`
     /// may block. The router has reads of its own, and does not use it.
     pub fn queries(self, answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static) -> Self {
-        self.queries_with_caller(move |_, view, query| answer(view, query))
+        self.queries_with_caller(move |_, view, query| answer(view, query)).ignoring_caller()
+    }
+
+    /// Notes that the host's function for queries does not get the caller.
+    pub(super) fn ignoring_caller(mut self) -> Self {
+        self.host.handlers.answers_by_caller = false;
+        self
     }
 
     /// As [`queries`](Self::queries), for a function that also sees the caller, and so can refuse it.
-    /// [`typed_queries_with_caller`](Self::typed_queries_with_caller) has an example.
+    /// [`typed_queries_with_caller`](Self::typed_queries_with_caller) has an example. A server with such queries that
+    /// [serves watches](Self::serve_watches) starts only with a [rule](Self::authorize_watches) for them.
     pub fn queries_with_caller(
         mut self,
         answer: impl Fn(&Caller, &S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Self {
         self.host.handlers.answer_with::<S>(answer);
+        self.host.handlers.answers_by_caller = true;
         self.host.has_typed_queries = false;
         self
     }
@@ -124,24 +132,27 @@ impl<S: StateMachine> ServerBuilder<S> {
 
     /// Lets clients [watch](crate::client::Client::watch_machine) the records of the state machine, which has to
     /// [report its changes](StateMachine#watches). **Every reader can then see all records**, also those that your
-    /// queries hide, unless you add a [rule](Self::authorize_watches). The router always serves watches.
+    /// queries hide, unless you add a [rule](Self::authorize_watches). The server requires that rule if its queries
+    /// [know their caller](Self::queries_with_caller). The router always serves watches.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
     /// let builder = builder.serve_watches();
     /// # }
     /// ```
-    pub fn serve_watches(self) -> Self {
+    pub fn serve_watches(mut self) -> Self {
         const { assert!(S::TELLS_CHANGES, "watches need `TELLS_CHANGES`") };
+        self.host.serves_watches = true;
         self.services(|edge, _| edge.serve_watches())
     }
 
     /// Checks each prefix of a watch that a client begins at this node. A watch without prefixes counts as one of `/`.
-    /// If `check` returns an error or panics, the client gets `PERMISSION_DENIED`. If you add several checks, all must
-    /// pass. You still have to call [`serve_watches`](Self::serve_watches).
+    /// If `check` returns an error or panics, the client gets `PERMISSION_DENIED`, and the audit log has a line. If you
+    /// add several checks, all must pass. You still have to call [`serve_watches`](Self::serve_watches).
     ///
-    /// A prefix selects every key that starts with it, so `/users/ann` includes `/users/anna`. `check` must not block,
-    /// and is not asked again while the watch lasts. Conveyor's router does not start with a check.
+    /// A prefix selects every key that starts with it, so `/users/ann` includes `/users/anna`. `check` must not block.
+    /// It is asked again every 2 s while the watch lasts, and a refusal ends the watch. Conveyor's router does not
+    /// start with a check.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, server::ServerBuilder};
@@ -195,6 +206,10 @@ impl<S: StateMachine> ServerBuilder<S> {
     ///
     /// `check` must not block. It does not see the commands that your own services and tasks propose. Conveyor's router
     /// does not start with a check, because its services make commands that no client has sent.
+    ///
+    /// With a check, a session serves only callers with the [name](Caller::name) of the one that opened it, unless it is
+    /// from before feature level 5. For that, all nodes need the same secret: the cluster's, or that in
+    /// `[peers] session_secret_file`.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, grpc::Role, server::ServerBuilder};

@@ -33,6 +33,8 @@ pub(crate) struct Host {
     pub(super) router: Option<Router>,
     pub(super) handlers: Handlers,
     pub(crate) has_typed_queries: bool,
+    /// Known before the node starts, unlike what `services` will do.
+    pub(super) serves_watches: bool,
     pub(super) services: Vec<Box<Services>>,
     pub(super) tasks: Vec<Box<Task>>,
     pub(crate) task_stop_timeout: Duration,
@@ -62,6 +64,7 @@ impl Host {
             router: None,
             handlers,
             has_typed_queries: false,
+            serves_watches: false,
             services: Vec::new(),
             tasks: Vec::new(),
             task_stop_timeout: DEFAULT_STOP_TIMEOUT,
@@ -119,11 +122,16 @@ impl Host {
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
             ));
         }
-        let Handlers { checks, stamps, watch_checks, .. } = &self.handlers;
-        if self.router.is_some() && !(checks.is_empty() && stamps.is_empty() && watch_checks.is_empty()) {
+        let Handlers { checks, stamps, watch_checks, answers_by_caller, .. } = &self.handlers;
+        let has_rules = *answers_by_caller || !(checks.is_empty() && stamps.is_empty() && watch_checks.is_empty());
+        if self.router.is_some() && has_rules {
             return Err(Failure::new(
-                "`authorize`, `authorize_watches` and `stamp` do not work with Conveyor's router: use roles",
+                "`authorize`, `authorize_watches`, `stamp` and queries that know their caller do not work with \
+                 Conveyor's router: use roles",
             ));
+        }
+        if self.serves_watches {
+            self.handlers.may_serve_watches()?;
         }
         if self.router.is_some() && config.node.large_commands {
             let why = ConfigError::large_commands_for_router();

@@ -27,10 +27,11 @@ impl<S: StateMachine> ServerBuilder<S> {
         self,
         answer: impl Fn(&S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
     ) -> Self {
-        self.typed_queries_with_caller(move |_, view, query| answer(view, query))
+        self.typed_queries_with_caller(move |_, view, query| answer(view, query)).ignoring_caller()
     }
 
-    /// As [`typed_queries`](Self::typed_queries), for a function that also sees the caller, and so can refuse it.
+    /// As [`typed_queries`](Self::typed_queries), for a function that also sees the caller, and so can refuse it. A
+    /// server with such queries that serves watches starts only with a [rule](Self::authorize_watches) for them.
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, grpc::Status, server::ServerBuilder};

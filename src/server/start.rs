@@ -12,8 +12,9 @@ use super::logging;
 use super::{company, edge_options, preflight};
 use crate::backup::{Waiting, newest_of, replace_blank};
 use crate::config::Cluster;
-use crate::grpc::services::session_ids::SessionIds;
-use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeOptions, Role};
+use crate::grpc::server::authorize::Roles;
+use crate::grpc::services::session_ids::{Binding, SessionIds};
+use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeError, EdgeOptions, Role};
 use crate::node::handle::store::ReleaseStore;
 use crate::node::options::NodeOptions;
 use crate::node::start::abstention::Backups;
@@ -51,12 +52,12 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
         resolve("[metrics] listen", address).await?;
     }
 
-    Ok(Checked {
-        node,
-        cluster,
-        edge: edge_options::options(config, certificates.edge()?).await?,
-        company_roles: company::roles(config)?,
-    })
+    let edge = edge_options::options(config, certificates.edge()?).await?;
+    let company_roles = company::roles(config)?;
+    let roles = Roles::new(edge.roles.clone()).with_names_of(&company_roles);
+    roles.map_err(EdgeError::RoleName).context("[edge] roles")?;
+
+    Ok(Checked { node, cluster, edge, company_roles })
 }
 
 /// What `serve` accepts of the certificates, although it makes some connections fail.
@@ -75,13 +76,15 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
     preflight::check(config).await
 }
 
-/// What binds sessions to their callers, if the host stamps commands.
+/// What binds sessions to their callers, if the host has rules for commands.
 pub(super) fn session_ids(host: &Host, config: &Config) -> Result<Option<SessionIds>, Failure> {
-    if host.handlers.stamps.is_empty() {
-        return Ok(None);
-    }
+    let binding = match (host.handlers.stamps.is_empty(), host.handlers.checks.is_empty()) {
+        (true, true) => return Ok(None),
+        (true, false) => Binding::FromLevel5,
+        (false, _) => Binding::All,
+    };
     let secret = Certificates::new(config, node_id(config)?)?.session_secret()?;
-    Ok(Some(SessionIds::new(&secret)))
+    Ok(Some(SessionIds::new(&secret, binding)))
 }
 
 /// `opened` is called when the log is applied, before any client is served. With `stays_up`, a sole voter serves even

@@ -434,7 +434,7 @@ impl<S: StateMachine> Process<S> {
 
     /// The number of sessions in its state.
     pub(crate) fn sessions(&self) -> usize {
-        self.context.view.count_sessions()
+        self.context.view.sessions().open
     }
 
     /// Runs the driver on everything in its inbox.

@@ -3,6 +3,7 @@
 use std::assert_matches;
 use std::sync::mpsc;
 
+use conveyor_raft::Secret;
 use conveyor_raft::client::ClientError;
 use conveyor_raft::grpc::{Caller, Code, Role, connect};
 use conveyor_raft::proto::Certainty;
@@ -16,6 +17,14 @@ use crate::common::processes::{Site, TIMEOUT};
 use crate::support::client::{library, operator};
 use crate::tasks::jobs::queue::{self, Command, Jobs};
 use crate::tasks::{call, host};
+
+/// Gives the nodes the secret that a host with rules for commands needs beside certificates from files.
+pub(crate) fn give_session_secret(site: &Site) {
+    Secret::generate().expect("a secret").save(site.path("sessions")).expect("saved");
+    for node in 1..=site.ports.len() as u64 {
+        site.reset(node, "[peers]\n", "[peers]\nsession_secret_file = 'sessions'\n");
+    }
+}
 
 #[tokio::test]
 async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
@@ -51,6 +60,7 @@ async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
 async fn a_command_that_the_host_refuses_enters_no_log() {
     let _guard = common::waiting_guard();
     let site = Site::new(1);
+    give_session_secret(&site);
     let (seen, callers) = mpsc::channel();
     let builder = host(&site).authorize(queue::authorize);
     let builder = builder.authorize(move |caller, command| {

@@ -24,6 +24,7 @@ use conveyor_raft::{InMemory, StateMachine, WatchFrom, WatchOptions};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use crate::callers::give_session_secret;
 use crate::common::clusters::until;
 use crate::common::processes::{BINARY, Site, TIMEOUT, stderr, stdout};
 use crate::common::waiting_guard;
@@ -288,10 +289,7 @@ async fn a_stranger_cannot_read_use_renew_or_close_a_session() -> Outcome {
 
 /// Gives the nodes a secret for sessions, and issues certificates for ann and the consumers.
 pub(crate) async fn prepare(site: &Site) {
-    Secret::generate().expect("a secret").save(site.path("sessions")).expect("saved");
-    for node in 1..=site.ports.len() as u64 {
-        site.reset(node, "[peers]\n", "[peers]\nsession_secret_file = 'sessions'\n");
-    }
+    give_session_secret(site);
     for name in ["ann", "audit", "mail"] {
         let issued = run(site, &format!("certs client {name} --role writer --dir certs")).await;
         assert!(issued.status.success(), "{}", stderr(&issued));

@@ -2,6 +2,8 @@
 #![cfg(feature = "cli")]
 
 mod audit;
+#[cfg(feature = "testing")]
+mod bound_sessions;
 mod callers;
 mod client;
 mod cluster;
@@ -26,6 +28,8 @@ mod refusals;
 mod refused_lines;
 #[cfg(feature = "testing")]
 mod request_memory;
+#[cfg(feature = "testing")]
+mod rules;
 mod server;
 mod shell;
 mod shortages;

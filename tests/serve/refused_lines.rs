@@ -26,6 +26,7 @@ impl SerdeStateMachine for Numbers {
 async fn lines_in_flight_behind_a_refused_one_are_not_applied_at_a_leader_or_through_a_follower() {
     let _guard = waiting_guard();
     let site = Site::new(2);
+    crate::callers::give_session_secret(&site);
     let start = |node| {
         let host = ServerBuilder::new(InMemory::<Numbers>::default);
         let host = host.authorize(|_, number| if *number == 0 { Err("not for clients".to_owned()) } else { Ok(()) });

@@ -149,6 +149,7 @@ fn start<S: StateMachine>(nodes: u64, host: fn() -> ServerBuilder<S>) -> Option<
         return None;
     }
     let site = Site::new(nodes);
+    crate::callers::give_session_secret(&site);
     let test = std::thread::current();
     let running = (1..=nodes).map(|node| {
         let mut command = Command::new(std::env::current_exe().expect("this program"));

@@ -262,6 +262,7 @@ fn the_job_queue_answers_each_applied_call_at_sigterm_and_serves_after_a_restore
     }
     let _guard = common::waiting_guard();
     let (old, new) = (Site::new(3), Site::waiting(2));
+    [&old, &new].into_iter().for_each(crate::callers::give_session_secret);
     let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
     new.add_settings(1, &backups);
     let mut nodes = Vec::from_iter((1..=3).map(|node| {

@@ -12,6 +12,7 @@ use super::caller::Caller;
 use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::status::{permission_denied, unauthenticated};
 use crate::quic::company::StatedName;
+use crate::quic::is_name;
 
 /// Roles by client name that are lower than those in the certificates.
 #[derive(Clone, Debug, Default)]
@@ -25,14 +26,19 @@ impl Roles {
     }
 
     /// Lowers a company's client by any spelling of its name, since its caller has the normal one.
-    pub(crate) fn with_names_of(mut self, company: &BTreeMap<StatedName, Role>) -> Self {
+    ///
+    /// # Errors
+    /// A name that no client can have. The client that was meant would keep its role.
+    pub(crate) fn with_names_of(mut self, company: &BTreeMap<StatedName, Role>) -> Result<Self, String> {
         for (name, role) in self.lowered.clone() {
             if let Some(name) = name.parse::<StatedName>().ok().filter(|name| company.contains_key(name)) {
                 let lowered = self.lowered.entry(name.to_string()).or_insert(role);
                 *lowered = role.min(*lowered);
+            } else if !is_name(&name) {
+                return Err(name);
             }
         }
-        self
+        Ok(self)
     }
 
     /// The caller's role.
@@ -128,8 +134,21 @@ mod tests {
         let roles = Roles::new([("Shop.".to_owned(), Role::Reader)].into());
         let writer = client(Role::Writer);
         assert_eq!(code(&roles, &writer, Role::Writer), Code::Ok);
-        let roles = roles.with_names_of(&company);
+        let roles = roles.with_names_of(&company).expect("it is listed");
         assert_eq!(code(&roles, &writer, Role::Writer), Code::PermissionDenied);
+    }
+
+    #[test]
+    fn a_name_that_no_client_can_have_is_refused() {
+        let company = [("shop.example".parse().expect("a name"), Role::Writer)].into();
+        let is_taken =
+            |name: &str| Roles::new([(name.to_owned(), Role::Reader)].into()).with_names_of(&company).is_ok();
+        for name in ["Dashboard", "dash_board", "dashboard ", "", "mail.example", "spiffe://example/shop"] {
+            assert!(!is_taken(name), "{name}");
+        }
+        for name in ["dashboard", "ops-2", "shop.example", "Shop.Example."] {
+            assert!(is_taken(name), "{name}");
+        }
     }
 
     #[test]

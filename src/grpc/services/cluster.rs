@@ -9,6 +9,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::error::{ChangeError, SnapshotError, TransferError, UpgradeError};
 use crate::node::{AnyNode, ChangeOptions};
 use crate::proto::cluster_server::Cluster;
+use crate::proto::member_status::Answer;
 use crate::proto::upgrade_server::Upgrade;
 use crate::proto::{
     Certainty, ChangeMembersRequest, ChangeMembersResponse, ChangeRefused, FinalizeRequest, MembershipRequest,
@@ -22,8 +23,9 @@ use super::membership;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
+use crate::grpc::redaction::remove_causes;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::status::{deadline_passed, gone, overloaded};
+use crate::grpc::status::{deadline_passed, gone_with_cause, overloaded};
 
 /// How long other members have to answer a status request.
 const ASKING: Duration = Duration::from_secs(1);
@@ -41,15 +43,19 @@ pub(crate) struct ClusterService {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        self.roles.require(&request, Role::Reader)?;
-        Ok(Response::new(self.node.status_proto(DIGEST_TIMEOUT).await))
+        let role = self.roles.require(&request, Role::Reader)?;
+        let mut status = self.node.status_proto(DIGEST_TIMEOUT).await;
+        if role < Role::Operator {
+            remove_causes(&mut status);
+        }
+        Ok(Response::new(status))
     }
 
     async fn status_of_all(
         &self,
         request: Request<StatusOfAllRequest>,
     ) -> Result<Response<StatusOfAllResponse>, Status> {
-        self.roles.require(&request, Role::Reader)?;
+        let role = self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         let turn = Arc::clone(&self.questions).try_acquire_owned();
         let turn = turn.map_err(|_| overloaded(Limit::ClusterStatus))?;
@@ -58,7 +64,15 @@ impl Cluster for ClusterService {
             tokio::time::sleep(ASKING).await;
             drop(turn);
         });
-        let nodes = self.node.status_of_all(deadline.left().min(ASKING)).await;
+
+        let mut nodes = self.node.status_of_all(deadline.left().min(ASKING)).await;
+        for member in &mut nodes {
+            if let Some(Answer::Status(status)) = &mut member.answer
+                && role < Role::Operator
+            {
+                remove_causes(status);
+            }
+        }
         Ok(Response::new(StatusOfAllResponse { nodes }))
     }
 
@@ -80,7 +94,7 @@ impl Cluster for ClusterService {
         let before = self.node.committed_membership().map(|(_, members)| members);
         let options = ChangeOptions { expected: asked.expected_index, deadline: Some(deadline.left()) };
         let changed = self.node.change_members(changes, options).await.map_err(|error| match error {
-            ChangeError::Stopped => gone(&self.node),
+            ChangeError::Stopped => gone_with_cause(&self.node),
             error => membership::change_failed(error, self.node.leader(), deadline.is_missed()),
         });
         let index = changed.inspect_err(|status| audit.failed(status))?;
@@ -110,9 +124,9 @@ impl Cluster for ClusterService {
         self.node.await_import(to, deadline.left() * 3 / 4).await;
         let result = match self.node.transfer_within(to, deadline.left()).await {
             Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
-            Err(TransferError::Stopped) => Err(gone(&self.node)),
+            Err(TransferError::Stopped) => Err(gone_with_cause(&self.node)),
             // One that has failed does not lead, and its operator needs the reason.
-            Err(TransferError::NotLeader) if self.node.status().failure.is_some() => Err(gone(&self.node)),
+            Err(TransferError::NotLeader) if self.node.status().failure.is_some() => Err(gone_with_cause(&self.node)),
             Err(error) => {
                 let leader = self.node.leader();
                 Err(membership::transfer_failed(error, leader, deadline.is_missed()))
@@ -133,7 +147,7 @@ impl Cluster for ClusterService {
         tracing::info!("an operator requests a snapshot");
         let last = self.node.take_snapshot(timeout).await.map_err(|error| match error {
             SnapshotError::Deadline => deadline_passed(error.to_string(), Certainty::Unknown),
-            SnapshotError::Stopped => gone(&self.node),
+            SnapshotError::Stopped => gone_with_cause(&self.node),
         })?;
         Ok(Response::new(TriggerSnapshotResponse { index: last.index, term: last.term }))
     }

@@ -8,6 +8,7 @@ use tonic::metadata::MetadataMap;
 
 use super::session_ids::SessionIds;
 use super::watch::{OpenWatch, Watches};
+use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::handle::intake::Encoded;
@@ -64,12 +65,14 @@ pub(crate) struct Handlers {
     accept: fn(&Self, &AnyNode, ClientCommand<'_>) -> Result<Encoded, Refusal>,
     pub(super) encode_response: fn(&AnyResponse) -> Option<Vec<u8>>,
     pub(super) answer: Arc<Answer>,
+    /// Whether the host's function for queries sees the caller, and so may hide records from it.
+    pub(crate) answers_by_caller: bool,
     pub(super) shares_views: bool,
     pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
     pub(crate) stamps: Vec<Arc<Stamp>>,
     pub(crate) watch_checks: Vec<Arc<WatchCheck>>,
-    /// Set if there are stamps.
+    /// Set if there are stamps or checks.
     pub(crate) session_ids: Option<Arc<SessionIds>>,
     pub(crate) allows_unknown_fields: bool,
     newest_version: u16,
@@ -82,6 +85,7 @@ impl Handlers {
             accept: Self::accept_as::<S>,
             encode_response: |response| S::encode_response(response.typed()),
             answer: Arc::new(|_, _, _| Err(Status::unimplemented("this service answers no queries"))),
+            answers_by_caller: false,
             shares_views: S::SHARES_VIEWS,
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
@@ -118,6 +122,11 @@ impl Handlers {
         self.stamps.push(Arc::new(move |caller, command| {
             stamp(caller, command.downcast_mut().expect("a node has one type of command"))
         }));
+    }
+
+    /// Refuses to serve watches that would show what the queries hide.
+    pub(crate) fn may_serve_watches(&self) -> Result<(), EdgeError> {
+        if self.answers_by_caller && self.watch_checks.is_empty() { Err(EdgeError::NoWatchRule) } else { Ok(()) }
     }
 
     /// What a request from this origin is held to.

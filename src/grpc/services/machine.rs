@@ -57,6 +57,15 @@ impl MachineService {
         }
     }
 
+    /// Has to precede [`accept`](Self::accept). It waits only while the cluster does not bind sessions yet.
+    #[inline]
+    pub(super) async fn learn_session(&self, id: Option<u64>, deadline: Deadline) -> Result<(), Status> {
+        match (&self.handlers.session_ids, id) {
+            (Some(ids), Some(id)) => ids.learn(&self.node, id, deadline).await,
+            _ => Ok(()),
+        }
+    }
+
     /// Checks a client's command. Returns its position in its session, and its encoding for the log.
     pub(super) fn accept(
         &self,
@@ -90,7 +99,7 @@ impl MachineService {
     /// Replaces the ID that a caller has named by the index of the session that it means.
     fn resolve_session(&self, caller: &Caller, session: &mut u64) {
         if let Some(ids) = &self.handlers.session_ids {
-            *session = ids.index(caller.name(), *session);
+            *session = ids.index(&self.node, caller.name(), *session);
         }
     }
 
@@ -113,8 +122,9 @@ impl MachineService {
     ) -> Result<Response<MachineProposeResponse>, Status> {
         let caller = self.roles.caller(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
-        if request.get_ref().session.is_some() {
+        if let Some(at) = request.get_ref().session {
             sessions::check_founding(&self.node, request.metadata())?;
+            self.learn_session(Some(at.session), deadline).await?;
         }
 
         let origin = Origin::of(request.metadata());
@@ -142,15 +152,17 @@ impl MachineCommands for MachineService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         let caller = self.roles.caller(&request, Role::Writer)?;
+        let deadline = Deadline::of(&request);
         let mut opened = sessions::open(&self.node, request).await?;
         if let Some(ids) = &self.handlers.session_ids {
-            opened.get_mut().session = ids.id(caller.name(), opened.get_ref().session);
+            opened.get_mut().session = ids.id(&self.node, caller.name(), opened.get_ref().session, deadline).await?;
         }
         Ok(opened)
     }
 
     async fn keep_alive(&self, mut request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
         let caller = self.roles.caller(&request, Role::Writer)?;
+        self.learn_session(Some(request.get_ref().session), Deadline::of(&request)).await?;
         self.resolve_session(&caller, &mut request.get_mut().session);
         sessions::keep_alive(&self.node, request).await
     }
@@ -160,6 +172,7 @@ impl MachineCommands for MachineService {
         mut request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
         let caller = self.roles.caller(&request, Role::Writer)?;
+        self.learn_session(Some(request.get_ref().session), Deadline::of(&request)).await?;
         self.resolve_session(&caller, &mut request.get_mut().session);
         sessions::close(&self.node, request).await
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -20,6 +21,7 @@ use super::query_stream::QueryStream;
 use super::sessions;
 use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use super::watch::{self as watching, Watches};
+use super::watch_rule::{WatchMessages, WatchRule};
 use crate::error::ProposeError;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
@@ -27,7 +29,7 @@ use crate::grpc::options::EdgeLimits;
 use crate::grpc::server::budget::stream::StreamAccount;
 use crate::grpc::server::call_stream::{CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox, OutcomeMessages};
 use crate::grpc::server::caller::Caller;
-use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
+use crate::grpc::server::encoded::RawCodec;
 use crate::grpc::server::metrics::MethodEntry;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::proposals::{Proposal, Proposals};
@@ -83,16 +85,17 @@ impl MachineStreams {
         self.0.streams.open(queries, inbox)
     }
 
-    async fn watch(
-        self,
-        request: Request<Bytes>,
-        decode: watching::Decode,
-    ) -> Result<Response<EncodedMessages>, Status> {
+    async fn watch(self, request: Request<Bytes>, decode: watching::Decode) -> Result<Response<WatchMessages>, Status> {
         let machine = &self.0.machine;
         let caller = machine.roles.caller(&request, Role::Reader)?;
         let request = watching::checked(request, decode)?;
-        machine.handlers.check_watch(&caller, &request.get_ref().prefixes).map_err(Status::permission_denied)?;
-        (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await
+        let rule = WatchRule::admit(machine, caller, &request)?;
+
+        let opened = (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await?;
+        Ok(opened.map(|messages| match rule {
+            Some(rule) => rule.enforce(messages),
+            None => messages.boxed(),
+        }))
     }
 }
 
@@ -209,7 +212,8 @@ impl Calls for CommandStream {
             let call = OpenCall { id: item.id, metrics: method.begin(), _room: room.clone() };
             let deadline = Deadline::after(arrival, deadline::of_item(item.timeout_ms));
             let unordered = item.unordered;
-            match self.accept(item, encoded.len(), deadline, own_founding) {
+            let learnt = shared.machine.learn_session(item.session.map(|at| at.session), deadline).await;
+            match learnt.and_then(|()| self.accept(item, encoded.len(), deadline, own_founding)) {
                 Ok(proposal) => self.proposals.submit((call, deadline), proposal).await,
                 Err(status) => {
                     self.proposals.note_refusal(unordered);

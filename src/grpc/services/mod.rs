@@ -13,8 +13,9 @@ pub(crate) mod machine_streams;
 pub(crate) mod membership;
 mod queries;
 mod query_stream;
-#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server has stamps"))]
+#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server has rules"))]
 pub(crate) mod session_ids;
 pub(crate) mod sessions;
 mod stream_items;
 pub(crate) mod watch;
+mod watch_rule;

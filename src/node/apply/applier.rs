@@ -668,7 +668,7 @@ impl<S: StateMachine> Applier<S> {
     fn publish(&mut self, current: &CurrentState<S>) {
         let index = current.at.index;
         let time_us = current.time_us;
-        self.context.set_sessions(current.state.sessions.len());
+        self.context.set_sessions(current.state.sessions.summary(current.state.level));
         self.context.publish_applied(index, time_us);
 
         // While the state is locked, no reader can replace the old view and so be the one that frees it.

@@ -12,7 +12,7 @@ pub(crate) mod memory;
 mod memory_views;
 mod read_back;
 pub(super) mod rebuild;
-pub(super) mod replica_error;
+pub(crate) mod replica_error;
 pub(crate) mod replica_state;
 pub(crate) mod sessions;
 pub(crate) mod skips;

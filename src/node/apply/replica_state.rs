@@ -95,7 +95,7 @@ impl<S: StateMachine> ReplicaState<S> {
             Ok(())
         })?;
 
-        apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
+        apply_entry::<S>(&mut self.sessions, entry, before_us, self.level, |context, command| {
             changes.begin(context.index, context.time_us);
             let response = self.machine.apply_payload(context, command, changes);
             changes.end();
@@ -220,6 +220,7 @@ pub(super) fn apply_entry<S: StateMachine>(
     sessions: &mut Sessions,
     entry: EntryRef<'_>,
     before_us: Micros,
+    level: u32,
     apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
 ) -> Result<Outcome<S::Response>, EntryError> {
     let context = context_of(&entry);
@@ -229,17 +230,22 @@ pub(super) fn apply_entry<S: StateMachine>(
             Ok(Ok(None))
         }
         EntryKind::Command => command::<S>(sessions, &context, entry.payload, apply),
-        EntryKind::System => system(sessions, &context, entry.payload),
+        EntryKind::System => system(sessions, &context, level, entry.payload),
         // The core applies configurations.
         EntryKind::Configuration => Ok(Ok(None)),
     }
 }
 
-fn system<R>(sessions: &mut Sessions, context: &ApplyContext, payload: &[u8]) -> Result<Outcome<R>, EntryError> {
+fn system<R>(
+    sessions: &mut Sessions,
+    context: &ApplyContext,
+    level: u32,
+    payload: &[u8],
+) -> Result<Outcome<R>, EntryError> {
     let expired = ProposeError::Session(SessionRefusal::Expired);
     let (done, refusal) = match SystemEntry::decode(payload)? {
         SystemEntry::OpenSession => {
-            let opened = sessions.open(context.index, context.time_us);
+            let opened = sessions.open(context.index, context.time_us, level);
             (opened, TOO_MANY_SESSIONS)
         }
         SystemEntry::CloseSession(session) => (sessions.close(session, context.time_us), expired),

@@ -11,6 +11,7 @@ use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
 use super::replica_state::{ReplicaState, apply_entry, context_of, level_after, upgrade};
 use super::sessions::Sessions;
 use super::store_records::Progress;
+use crate::core::Versions;
 use crate::entry::EntryRef;
 use crate::node::panics::panic_text;
 use crate::node::proposal::pending::Outcome;
@@ -237,8 +238,7 @@ impl<S: StateMachine> ReplicaState<S> {
     ) -> Result<(), ApplyError> {
         let mut progress = self.progress.clone();
         let mut sessions = self.sessions.clone();
-        let mut version = self.version;
-        let mut level = self.level;
+        let mut versions = Versions { level: self.level, machine: self.version };
 
         let stopped = with_store(self.machine.disk_store(), |store| {
             let hooks = store.hooks();
@@ -248,12 +248,12 @@ impl<S: StateMachine> ReplicaState<S> {
             let done = store.transact(&mut |apply| {
                 for entry in entries {
                     let index = entry.id.index;
-                    level = level_after(level, entry);
+                    versions.level = level_after(versions.level, entry);
                     if skips.contains(&index) {
                         progress.skipped.push(index);
                     } else {
                         let applied =
-                            apply_one::<S>(&mut sessions, &progress, *entry, &mut version, &hooks, changes, apply);
+                            apply_one::<S>(&mut sessions, &progress, *entry, &mut versions, &hooks, changes, apply);
                         let applied = applied.map_err(|(why, original)| {
                             may_be_temporary = original.is_some();
                             let error = original.unwrap_or_else(|| why.clone().into());
@@ -285,8 +285,8 @@ impl<S: StateMachine> ReplicaState<S> {
 
         self.progress = progress;
         self.sessions = sessions;
-        self.version = version;
-        self.level = level;
+        self.version = versions.machine;
+        self.level = versions.level;
         Ok(())
     }
 }
@@ -297,7 +297,7 @@ fn apply_one<S: StateMachine>(
     sessions: &mut Sessions,
     before: &Progress,
     entry: EntryRef<'_>,
-    version: &mut u16,
+    versions: &mut Versions,
     hooks: &Hooks<S::Command>,
     changes: &mut Changes,
     apply: &mut Apply<'_, S::Command, S::Response>,
@@ -305,7 +305,7 @@ fn apply_one<S: StateMachine>(
     let mut original = None;
     let mut failed = |error: StoreError| EntryError::Machine(describe(original.insert(error)));
     let applied = catch_unwind(AssertUnwindSafe(|| {
-        upgrade::<S>(version, &entry, changes, |version, changes| {
+        upgrade::<S>(&mut versions.machine, &entry, changes, |version, changes| {
             let applied = (hooks.upgrade)(version).map(|command| apply(&context_of(&entry), command, changes));
             applied.transpose().map(drop).map_err(&mut failed)
         })?;
@@ -321,7 +321,9 @@ fn apply_one<S: StateMachine>(
         {
             apply(&context_of(&entry), command)?;
         }
-        apply_entry::<S>(sessions, entry, before.time_us, |context, payload| apply(context, S::decode(payload)?))
+        apply_entry::<S>(sessions, entry, before.time_us, versions.level, |context, payload| {
+            apply(context, S::decode(payload)?)
+        })
     }));
 
     let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));

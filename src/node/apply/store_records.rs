@@ -122,7 +122,7 @@ mod tests {
         let (mut records, mut sessions) = (BTreeMap::new(), Sessions::default());
         for index in 2..2000 {
             let before = sessions.clone();
-            sessions.open(index, index);
+            sessions.open(index, index, 3);
             sessions.keep(index * index % 1009, index);
             sessions.close(index * 31 % 1999, index);
             for (key, value) in progress.changes(&sessions, (&Progress::default(), &before)) {

@@ -123,6 +123,18 @@ impl<S> RaftNode<S> {
         self.context().published().versions().map_or(0, |versions| versions.level)
     }
 
+    /// Whether this node has applied the rise from which on new sessions are bound to their callers.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn binds_sessions(&self) -> bool {
+        self.context().binds_sessions.load(std::sync::atomic::Ordering::Acquire)
+    }
+
+    /// The highest ID of a session from before that rise, among those whose opening this node has applied.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn newest_unbound_session(&self) -> u64 {
+        self.context().newest_unbound_session.load(std::sync::atomic::Ordering::Acquire)
+    }
+
     /// Refuses a command whose `needed` feature level would stop the members which still run an older release.
     pub(crate) fn check_level(&self, needed: u32) -> Result<(), CommandError> {
         if needed <= 1 {

@@ -106,7 +106,7 @@ pub(crate) fn decode_proposed<S: StateMachine>(command: &[u8]) -> Result<S::Comm
 }
 
 fn refusal(panic: Panicked) -> CommandError {
-    CommandError { field: "command".to_owned(), why: panic.to_string() }
+    CommandError { field: "command".to_owned(), why: panic.without_text() }
 }
 
 /// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every

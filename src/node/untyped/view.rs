@@ -12,6 +12,7 @@ use super::info::MachineInfo;
 use crate::node::apply::applied::Applied;
 use crate::node::apply::applied::Summary;
 use crate::node::apply::applied_index::AppliedIndex;
+use crate::node::apply::sessions::SessionSummary;
 use crate::node::apply::state_view::StateView;
 #[cfg(feature = "grpc")]
 use crate::node::apply::store_views::Opened;
@@ -50,8 +51,8 @@ pub(crate) trait DynView: Any + Send + Sync {
     fn last_summary(&self) -> Summary;
     fn is_rebuilding(&self) -> bool;
     fn waiting(&self) -> usize;
-    /// The number of open sessions. It waits for the applier.
-    fn count_sessions(&self) -> usize;
+    /// It waits for the applier.
+    fn sessions(&self) -> SessionSummary;
     #[cfg(feature = "grpc")]
     fn applied_async(&self) -> BoxFuture<'_, Opened<Applied<AnyView>>>;
     #[cfg(feature = "grpc")]
@@ -89,8 +90,9 @@ impl<S: StateMachine> DynView for StateView<S> {
         StateView::waiting(self)
     }
 
-    fn count_sessions(&self) -> usize {
-        self.current().state.sessions.len()
+    fn sessions(&self) -> SessionSummary {
+        let state = &self.current().state;
+        state.sessions.summary(state.level)
     }
 
     #[cfg(feature = "grpc")]

@@ -196,6 +196,8 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
         *lock(&note) = caller.name().map(str::to_owned);
         Ok(())
     });
+    Secret::generate().expect("random").save(pod.path("sessions")).expect("saved");
+    pod.settings(&SETTINGS.replace("single", "session_secret_file = 'sessions'\nsingle"));
     let server = builder.start().await.expect("started");
     let node = server.node().await.expect("a node");
     node.wait_until_leading().await.expect("leading");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! version u8, 1; log time without a leader u64; sessions u32; for each session, ordered by ID:
-//!   ID u64, last use u64 (active time), floor u64, responses u32; for each response, in order:
+//!   ID u64, last use u64 (active time), floor u64, responses u32 (plus 2^31: it is bound); for each, in order:
 //!     the command's number u64, length u32 (2^32 - 1: the response was not kept), the bytes
 //! ```
 //! Integers are little-endian, times in microseconds.
@@ -20,6 +20,8 @@ use crate::types::{LogIndex, Micros};
 const VERSION: u8 = 1;
 const HEAD: u64 = 13;
 const CLIENT_HEAD: u64 = 28;
+/// The bit for [`Client::is_bound`] in the number of responses.
+const BOUND: u32 = 1 << 31;
 
 pub(super) fn hash_clock(leaderless_us: Micros) -> u128 {
     xxh3_128(&leaderless_us.to_le_bytes())
@@ -134,7 +136,8 @@ impl Client {
         for word in [session, self.used_us, self.floor] {
             out.extend_from_slice(&word.to_le_bytes());
         }
-        out.extend_from_slice(&(self.responses.count() as u32).to_le_bytes());
+        let count = self.responses.count() as u32 | if self.is_bound { BOUND } else { 0 };
+        out.extend_from_slice(&count.to_le_bytes());
         out.extend_from_slice(self.responses.stored());
     }
 
@@ -143,6 +146,7 @@ impl Client {
         let used_us = rest.try_get_u64_le().ok()?;
         let floor = rest.try_get_u64_le().ok()?;
         let count = rest.try_get_u32_le().ok()?;
-        Some(Self { used_us, floor, responses: Responses::decode(rest, count)? })
+        let responses = Responses::decode(rest, count & !BOUND)?;
+        Some(Self { used_us, floor, is_bound: count & BOUND != 0, responses })
     }
 }

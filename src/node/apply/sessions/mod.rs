@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use self::responses::Responses;
 use crate::config::limits;
+use crate::core::LEVEL_5;
 use crate::error::SessionRefusal;
 use crate::node::proposal::envelope::InSession;
 use crate::types::{LogIndex, Micros};
@@ -92,6 +93,18 @@ pub(crate) struct Sessions {
     changed: HashMap<LogIndex, Record>,
     /// Bytes of all records in a snapshot.
     bytes: u64,
+    /// No session above this ID is unbound, and none up to it is [bound](Client::is_bound).
+    newest_unbound: LogIndex,
+}
+
+/// What the applier publishes of the table.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SessionSummary {
+    pub(crate) open: usize,
+    /// As [`Sessions::newest_unbound`].
+    pub(crate) newest_unbound: LogIndex,
+    /// Whether every further session will be bound.
+    pub(crate) binds: bool,
 }
 
 /// A session, and what is derived from it.
@@ -122,6 +135,9 @@ struct Client {
     /// When the session was last used, in active time.
     used_us: Micros,
     floor: u64,
+    /// It was opened at feature level 5 or later, so an edge with rules serves it only to the caller that opened it.
+    /// The caller of an earlier session knows it by its index, and must be able to go on.
+    is_bound: bool,
     /// The stored responses to the commands from `floor` on.
     responses: Responses,
 }
@@ -133,6 +149,11 @@ impl Sessions {
 
     pub(crate) fn len(&self) -> usize {
         self.open.len()
+    }
+
+    /// The summary of the table in a cluster at this feature level.
+    pub(crate) fn summary(&self, level: u32) -> SessionSummary {
+        SessionSummary { open: self.len(), newest_unbound: self.newest_unbound, binds: level >= LEVEL_5 }
     }
 
     /// 0 without sessions, so that the digest is then that of the state machine.
@@ -165,14 +186,15 @@ impl Sessions {
         time_us.saturating_sub(self.leaderless_us)
     }
 
-    /// Opens a session at entry `index`. Returns false if the limit is reached: no other session is closed for it,
-    /// since its client may still have to learn an outcome.
-    pub(crate) fn open(&mut self, index: LogIndex, time_us: Micros) -> bool {
+    /// Opens a session at entry `index`, where the cluster has this feature level. Returns false if the limit is
+    /// reached: no other session is closed for it, since its client may still have to learn an outcome.
+    pub(crate) fn open(&mut self, index: LogIndex, time_us: Micros, level: u32) -> bool {
         self.expire(time_us);
         if self.open.len() >= self.limits.most {
             return false;
         }
-        let client = Client { used_us: self.active(time_us), floor: 1, ..Client::default() };
+        let client =
+            Client { used_us: self.active(time_us), floor: 1, is_bound: level >= LEVEL_5, ..Client::default() };
         self.insert_session(index, client);
         true
     }
@@ -293,6 +315,10 @@ impl Sessions {
 
     /// Adds a session.
     fn insert_session(&mut self, session: LogIndex, client: Client) {
+        if !client.is_bound {
+            self.newest_unbound = self.newest_unbound.max(session);
+        }
+
         let noted_us = client.used_us;
         let record = Record { hash: client.hash(session), client: Arc::new(client) };
         self.quiet.insert((noted_us, session));

@@ -3,6 +3,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use super::*;
 
 const LIMITS: SessionLimits = SessionLimits { most: 3, window: 4, answer_bytes: 10, idle_us: 100 };
+const LEVEL_3: u32 = 3;
 
 fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
     InSession { session, seq, floor }
@@ -52,8 +53,8 @@ fn assert_sound(table: &Sessions) {
 #[test]
 fn a_command_that_is_sent_again_is_answered_and_not_applied_again() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(5, 10));
-    assert!(table.open(6, 10));
+    assert!(table.open(5, 10, LEVEL_3));
+    assert!(table.open(6, 10, LEVEL_3));
 
     assert_eq!(send(&mut table, 11, at(5, 1, 1), "one"), Verdict::Apply);
     assert_eq!(send(&mut table, 12, at(5, 2, 1), "two"), Verdict::Apply);
@@ -77,7 +78,7 @@ fn a_command_that_is_sent_again_is_answered_and_not_applied_again() {
 #[test]
 fn numbers_of_a_session_begin_at_one() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(7, 0));
+    assert!(table.open(7, 0, LEVEL_3));
     let stale = Verdict::Refuse(SessionRefusal::Stale { floor: 1 });
     assert_eq!(send(&mut table, 0, at(7, 0, 0), "a"), stale);
 }
@@ -85,7 +86,7 @@ fn numbers_of_a_session_begin_at_one() {
 #[test]
 fn the_responses_of_a_session_are_limited() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(1, 0));
+    assert!(table.open(1, 0, LEVEL_3));
     let ahead = |floor| Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window: 4 });
     assert_eq!(send(&mut table, 1, at(1, 5, 1), "x"), ahead(1));
     assert_eq!(send(&mut table, 1, at(1, 4, 1), "12345678"), Verdict::Apply);
@@ -111,7 +112,7 @@ fn the_responses_of_a_session_are_limited() {
 fn sessions_expire_by_time_with_a_leader() {
     let mut table = Sessions::new(LIMITS);
     let expired = Verdict::Refuse(SessionRefusal::Expired);
-    assert!(table.open(1, 1_000));
+    assert!(table.open(1, 1_000, LEVEL_3));
     assert_eq!(send(&mut table, 1_100, at(1, 1, 1), "a"), Verdict::Apply);
 
     // A long time without a leader does not count.
@@ -125,7 +126,7 @@ fn sessions_expire_by_time_with_a_leader() {
     // Time before there was a session leaves no trace.
     let mut other = Sessions::new(LIMITS);
     for table in [&mut table, &mut other] {
-        assert!(table.open(9, 7_000));
+        assert!(table.open(9, 7_000, LEVEL_3));
     }
     assert_eq!(table.digest(), other.digest());
 }
@@ -133,8 +134,8 @@ fn sessions_expire_by_time_with_a_leader() {
 #[test]
 fn a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_not() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(1, 0));
-    assert!(table.open(2, 0));
+    assert!(table.open(1, 0, LEVEL_3));
+    assert!(table.open(2, 0, LEVEL_3));
     assert_eq!(send(&mut table, 1, at(1, 1, 1), "a"), Verdict::Apply);
     for time_us in [90, 180, 270] {
         assert!(table.keep(1, time_us));
@@ -146,19 +147,19 @@ fn a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_not()
     assert_eq!(table.len(), 1);
     assert!(table.keep(1, 400) && !table.keep(1, 501));
     assert!(!table.keep(99, 502));
-    assert!(table.open(3, 600) && !table.close(3, 701), "it has expired");
+    assert!(table.open(3, 600, LEVEL_3) && !table.close(3, 701), "it has expired");
 }
 
 #[test]
 fn a_session_above_the_limit_is_refused() {
     let mut table = Sessions::new(LIMITS);
     for session in [1, 2, 3] {
-        assert!(table.open(session, 10));
+        assert!(table.open(session, 10, LEVEL_3));
     }
     assert_eq!(send(&mut table, 20, at(1, 1, 1), "a"), Verdict::Apply);
 
     let before = table.digest();
-    assert!(!table.open(4, 30));
+    assert!(!table.open(4, 30, LEVEL_3));
     assert_eq!(table.digest(), before);
     let expired = Verdict::Refuse(SessionRefusal::Expired);
     assert_eq!(send(&mut table, 31, at(4, 1, 1), "a"), expired);
@@ -166,8 +167,8 @@ fn a_session_above_the_limit_is_refused() {
 
     // There is room when one is closed, or was quiet for too long.
     assert!(table.close(3, 32) && !table.close(3, 32));
-    assert!(table.open(5, 33) && !table.open(6, 34));
-    assert!(table.open(7, 111), "session 2 is over");
+    assert!(table.open(5, 33, LEVEL_3) && !table.open(6, 34, LEVEL_3));
+    assert!(table.open(7, 111, LEVEL_3), "session 2 is over");
     assert_eq!(send(&mut table, 112, at(2, 1, 1), "a"), expired);
     assert_sound(&table);
 }
@@ -182,7 +183,7 @@ fn a_table_is_the_same_with_each_upkeep() {
         let results = tables.each_mut().map(|(table, upkeep)| {
             let answer = || Ok::<_, ()>(Some(vec![index as u8; seq as usize]));
             let done = match step {
-                0..=2 => Ok(table.open(index, time_us)),
+                0..=2 => Ok(table.open(index, time_us, LEVEL_3)),
                 3 => Ok(table.keep(session, time_us)),
                 4 => Ok(table.close(session, time_us)),
                 _ => Err(table.apply(time_us, at(session, seq, floor), *upkeep, answer)),
@@ -197,7 +198,7 @@ fn a_table_is_the_same_with_each_upkeep() {
 #[test]
 fn the_digest_covers_all_of_a_session() {
     let mut one = Sessions::new(LIMITS);
-    one.open(1, 10);
+    one.open(1, 10, LEVEL_3);
     send(&mut one, 11, at(1, 1, 1), "a");
     let base = one.digest();
 
@@ -206,7 +207,7 @@ fn the_digest_covers_all_of_a_session() {
         &|table| drop(apply(table, 11, at(1, 1, 2), None)),
         &|table| drop(apply(table, 11, at(1, 2, 1), None)),
         &|table| table.begin_term(1),
-        &|table| assert!(table.open(2, 11)),
+        &|table| assert!(table.open(2, 11, LEVEL_3)),
     ];
     for change in changes {
         let mut other = one.clone();
@@ -221,9 +222,24 @@ fn the_digest_covers_all_of_a_session() {
 }
 
 #[test]
+fn a_stored_table_knows_which_sessions_are_from_before_level_5() {
+    let mut table = Sessions::new(LIMITS);
+    assert!(table.open(5, 10, LEVEL_3));
+    assert_eq!(table.encode()[37..], [0; 4], "the count of responses, as earlier releases store it");
+    assert!(table.open(8, 10, LEVEL_5));
+    for session in [5, 8] {
+        assert_eq!(send(&mut table, 11, at(session, 1, 1), "one"), Verdict::Apply);
+    }
+
+    let mut read = Sessions::decode(LIMITS, &table.encode()).expect("its own bytes");
+    assert_eq!((table.newest_unbound, read.newest_unbound), (5, 5));
+    assert_eq!(send(&mut read, 12, at(8, 1, 1), "two"), repeat("one"));
+}
+
+#[test]
 fn damaged_tables_are_refused() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(1, 10));
+    assert!(table.open(1, 10, LEVEL_3));
     send(&mut table, 11, at(1, 1, 1), "answer");
     let bytes = table.encode();
 
@@ -260,7 +276,7 @@ fn a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
         let floor = index / 4;
 
         let [one, other] = [&mut running, &mut restored].map(|table| match random[2] % 32 {
-            0..4 => (table.open(index, time_us), None),
+            0..4 => (table.open(index, time_us, LEVEL_3), None),
             4 => (table.close(session, time_us), None),
             5..8 => (table.keep(session, time_us), None),
             _ => {
@@ -284,7 +300,7 @@ fn a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
 #[test]
 fn a_store_gets_only_the_sessions_that_changed() {
     let mut table = Sessions::new(LIMITS);
-    assert!(table.open(1, 0) && table.open(2, 50) && table.keep(1, 60));
+    assert!(table.open(1, 0, LEVEL_3) && table.open(2, 50, LEVEL_3) && table.keep(1, 60));
     let before = table.clone();
     // This hashes session 1 and notes its last use.
     assert!(table.keep(2, 110));
