@@ -123,7 +123,7 @@ pub use upload::{UploadOptions, upload_backup};
 pub use watches::router::{WatchNews, Watcher};
 pub use watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
 
-use crate::grpc::{ConnectError, EdgeFiles, EdgeIdentity, check};
+use crate::grpc::{ConnectError, EdgeIdentity, check};
 use crate::in_use::InUse;
 use crate::node::handle::session_pool::SessionPool;
 use connections::leader::Leader;
@@ -244,13 +244,6 @@ impl Client {
     #[doc(hidden)]
     pub fn in_use(&self) -> Vec<(&'static str, usize)> {
         self.inner.in_use.all()
-    }
-
-    /// Takes the certificate for each new connection from these files, which it reads on a thread of the runtime.
-    /// This is for the command `watch`. Other callers use [`EdgeIdentity::reloading`].
-    #[cfg_attr(not(feature = "commands"), allow(dead_code))]
-    pub(crate) fn reread_certificates(&self, files: EdgeFiles) {
-        self.inner.nodes.renewal.read_from(files);
     }
 
     /// The deadline of a call that starts now.

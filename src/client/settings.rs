@@ -42,8 +42,9 @@ impl ClientOptions {
     ///
     /// Paths of certificates are relative to the file. Each key may be left out, so you can also set
     /// [`endpoints`](Self::endpoints) in code. For a company's certificates, the keys are `company_ca`, `company_crl`,
-    /// `company_cert`, `company_key`, `verify_host`, `server_name` and `group_readable_keys`. With any of those, the
-    /// certificates are [read again](EdgeIdentity::reloading) for each new connection.
+    /// `company_cert`, `company_key`, `verify_host`, `server_name` and `group_readable_keys`.
+    ///
+    /// The certificates are [read again](EdgeIdentity::reloading) for each new connection, so a renewal needs no restart.
     ///
     /// # Errors
     /// If the file cannot be read, has an unknown key, or names certificates that are incomplete or unusable.
@@ -109,13 +110,8 @@ impl ClientSettings {
         }
     }
 
-    /// Each of the other settings for a company's certificates is valid only with one of these.
-    pub(crate) fn uses_company_settings(&self) -> bool {
-        self.company_ca.is_some() || self.company_cert.is_some() || self.group_readable_keys
-    }
-
-    /// The identity from the cluster's `own` certificates and from a company's; none without either. With any setting
-    /// for a company's certificates, the files are read again for each new connection.
+    /// The identity from the cluster's `own` certificates and from a company's; none without either. The files are
+    /// read again for each new connection.
     pub(crate) fn identity(&self, own: Option<EdgeFiles>) -> Result<Option<EdgeIdentity>, ClientSettingsError> {
         let expected = self.expected_server()?;
         let of_own = own.iter().flat_map(|own| [&own.ca, &own.cert, &own.key].into_iter().chain(&own.crl));
@@ -126,7 +122,7 @@ impl ClientSettings {
         }
 
         // A pipe can be read only once, and opening it again may block.
-        let reloads = self.uses_company_settings() && paths.iter().all(|path| Path::is_file(path));
+        let reloads = paths.iter().all(|path| Path::is_file(path));
         let settings = self.clone();
         let read = move || {
             let identity = settings.read_certificates(own.as_ref())?;

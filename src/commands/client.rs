@@ -83,8 +83,6 @@ pub(crate) struct ClientArgs {
 pub(crate) struct Client {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
-    /// Where the identity was read, unless it reads its files again by itself.
-    pub(crate) files: Option<EdgeFiles>,
     timeout: Duration,
     /// Whether `--timeout` was given. It then also limits what may take long.
     pub(crate) has_own_timeout: bool,
@@ -157,8 +155,7 @@ impl Client {
             }),
             None => settings.own_files().map_err(|error| Failure::new(format!("{error}; or use --certs")))?,
         };
-        let is_read_once = !settings.uses_company_settings();
-        let identity = settings.identity(files.clone())?;
+        let identity = settings.identity(files)?;
 
         let endpoints = settings.endpoints;
         let timeout = args.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
@@ -166,7 +163,6 @@ impl Client {
             cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
             endpoints,
             identity,
-            files: files.filter(|_| is_read_once),
             timeout,
             has_own_timeout: args.timeout.is_some(),
             forward,

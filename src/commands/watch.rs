@@ -97,9 +97,6 @@ pub(crate) async fn run(args: WatchArgs, knows_router: bool) -> Result<(), Failu
 /// Prints the events. With `is_limited`, the first one has to arrive within the timeout.
 async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    if let Some(files) = &client.files {
-        client.cluster.reread_certificates(files.clone());
-    }
     client.cluster.follow_members();
 
     let first_due = is_limited.then(|| Instant::now() + client.timeout());

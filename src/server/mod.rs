@@ -52,6 +52,8 @@ mod supervisor;
 mod tasks;
 #[cfg(feature = "testing")]
 mod test_server;
+#[cfg(all(test, feature = "conveyor", feature = "testing"))]
+mod tests;
 pub(crate) mod units;
 
 pub use builder::ServerBuilder;

@@ -1,7 +1,6 @@
 //! The nodes that a client knows, its connections to them, and which of them leads.
 
 pub(super) mod call_limit;
-pub(super) mod certificate_reload;
 pub(super) mod follow;
 pub(super) mod leader;
 pub(super) mod link;

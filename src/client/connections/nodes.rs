@@ -10,7 +10,6 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::certificate_reload::Renewal;
 use super::link::{Link, NODE_TIMEOUT};
 use super::members::Members;
 use super::ping_limit::PingLimit;
@@ -36,7 +35,6 @@ type Dial = watch::Receiver<Option<Result<Link, String>>>;
 pub(in crate::client) struct Nodes {
     pub(in crate::client) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
-    pub(in crate::client) renewal: Arc<Renewal>,
     /// Without this, links have the windows of the HTTP/2 library.
     call_window: Option<u32>,
     links: Mutex<FxHashMap<String, Link>>,
@@ -61,7 +59,6 @@ impl Nodes {
     pub(in crate::client) fn with_own_links(&self, call_window: Option<u32>) -> Arc<Self> {
         Arc::new(Self {
             call_window,
-            renewal: Arc::clone(&self.renewal),
             members: Arc::clone(&self.members),
             ping_limits: Arc::clone(&self.ping_limits),
             ..Self::new(Vec::new(), self.identity.clone())
@@ -70,11 +67,7 @@ impl Nodes {
 
     /// Links of their own that may lead to any cluster, and whose failures do not affect the client's calls.
     pub(in crate::client) fn unchecked(&self) -> Arc<Self> {
-        Arc::new(Self {
-            renewal: Arc::clone(&self.renewal),
-            ping_limits: Arc::clone(&self.ping_limits),
-            ..Self::new(Vec::new(), self.identity.clone())
-        })
+        Arc::new(Self { ping_limits: Arc::clone(&self.ping_limits), ..Self::new(Vec::new(), self.identity.clone()) })
     }
 
     /// The endpoints for a call that begins now. They change if the client follows the members.
@@ -246,9 +239,7 @@ impl Nodes {
     /// Connects, and checks the cluster of an endpoint that a client which follows the members was not given.
     async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
         let ping_limit = lock(&self.ping_limits).entry(endpoint.to_owned()).or_default().clone();
-        let renewed = self.renewal.identity(endpoint);
-        let identity = renewed.as_ref().or(self.identity.as_ref());
-        let link = Link::open(endpoint, identity, ping_limit, self.call_window).await?;
+        let link = Link::open(endpoint, self.identity.as_ref(), ping_limit, self.call_window).await?;
         if !self.members.needs_check(endpoint) {
             return Ok(link);
         }

@@ -36,6 +36,7 @@ use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
+use crate::grpc::server::lifetime::until_ending;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::services::consistency::{Wanted, at};
@@ -144,7 +145,7 @@ impl RouterService {
         sessions::check_founding(&self.node, request.metadata())?;
         let proposer = Deadline::of(&request).proposer();
         let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request), proposer);
-        self.streams.open(commands, request.into_inner())
+        self.streams.open(commands, until_ending(request))
     }
 
     /// Handles a call of `Watch`.

@@ -54,6 +54,8 @@ pub(super) struct ConnectInfo {
     pub(crate) caller: Arc<Authentication>,
     /// None on a unix socket.
     pub(super) from: Option<SocketAddr>,
+    /// When the connection has to end, since the Unix epoch.
+    pub(super) expired: Option<Duration>,
     /// No other connection of this process has this number.
     serial: u64,
 }
@@ -128,6 +130,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                         info: ConnectInfo {
                             caller: Arc::new(caller),
                             from,
+                            expired: registration.expired,
                             serial: SERIAL.fetch_add(1, Ordering::Relaxed),
                         },
                         frames: FrameLimiter::new(Instant::now()),

@@ -34,10 +34,10 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Since the Unix epoch, when a company's certificate or its issuer is no longer valid. Each is valid through its
-    /// last second.
+    /// Since the Unix epoch, when the certificate or its issuer is no longer valid. Each is valid through its last
+    /// second.
     fn expired(&self) -> Option<Duration> {
-        let (leaf, issuers) = self.chain.split_first().filter(|_| self.trust == Some(TrustKind::Company))?;
+        let (leaf, issuers) = self.chain.split_first()?;
         // A connection whose end is unknown must not last for ever.
         let end = |certificate| validity(certificate).map_or(0, |(_, until)| until.as_secs() + 1);
         // An intermediate that has expired already is not on the verified path.

@@ -1,14 +1,19 @@
-//! How long a connection may last whose client has a company's certificate.
+//! How long a client's connection may last.
 //!
-//! Such certificates are short-lived in place of being revoked, so a connection must not outlast its own.
+//! Short lives take the place of revocation, so a connection must not outlast its certificate.
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::Pin;
-use std::task::Context;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{Stream, StreamExt, poll_fn};
 use tokio::time::{Instant, Sleep, sleep};
+use tonic::{Request, Status};
 
+use super::accept::ConnectInfo;
+use crate::error::LeaderHint;
+use crate::grpc::status::{not_served, status};
 use crate::quic::tls::since_epoch;
 
 /// The wall clock is read at least this often, since nothing reports that it was set.
@@ -66,6 +71,27 @@ impl Lifetime {
         let wait = next.map_or(LONGEST_SLEEP, |time| LONGEST_SLEEP.min(time - now));
         self.timer.as_mut().reset(Instant::now() + wait);
     }
+}
+
+/// The messages of a stream of commands, until its caller's certificate is about to expire.
+///
+/// A stream outlasts a GOAWAY, and the cut at the expiry would leave the outcomes of its commands unknown. This error
+/// follows their outcomes, and has the client send the rest on a new connection.
+#[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "only the router has lasting streams"))]
+pub(crate) fn until_ending<T, S>(request: Request<S>) -> impl Stream<Item = Result<T, Status>> + Unpin
+where
+    S: Stream<Item = Result<T, Status>> + Unpin,
+{
+    let mut lifetime = request.extensions().get::<ConnectInfo>().and_then(|info| info.expired).map(Lifetime::until);
+    let mut messages = request.into_inner();
+
+    poll_fn(move |context| {
+        if lifetime.as_mut().is_some_and(|lifetime| lifetime.poll(context) != Stage::Valid) {
+            let what_to_do = "the client's certificate expires soon; continue on a new connection".to_owned();
+            return Poll::Ready(Some(Err(status(not_served(what_to_do, LeaderHint::default()), false))));
+        }
+        messages.poll_next_unpin(context)
+    })
 }
 
 #[cfg(test)]

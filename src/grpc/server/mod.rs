@@ -16,7 +16,7 @@ mod frames;
 pub(super) mod go_away;
 pub(super) mod handshake;
 pub(super) mod hosted;
-mod lifetime;
+pub(crate) mod lifetime;
 pub(super) mod listener;
 pub(super) mod metrics;
 pub(crate) mod overload;

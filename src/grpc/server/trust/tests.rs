@@ -304,7 +304,7 @@ async fn a_reload_keeps_a_client_only_under_the_trust_of_its_handshake() {
     ] {
         let trust = site.trust(&during);
         let (_, open) = connect(client, HOST, &trust).await.expect("accepted");
-        assert_eq!(open.expired.is_some(), std::ptr::eq(client, &of_company));
+        assert!(open.expired.is_some(), "a connection ends with its certificate under either trust");
         assert_eq!(trust.reload(edge).expect("reloaded").closed, closed);
     }
 }
