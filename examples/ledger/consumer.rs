@@ -12,6 +12,8 @@ use super::state::{Action, Event, LedgerClient, OUTBOX};
 
 pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+
 /// Appends each event to a file, exactly once. A line begins with the event's key, so the two are stored together.
 pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<!, Failure> {
     let mut file = File::options().create(true).read(true).append(true).open(path)?;
@@ -23,9 +25,21 @@ pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<!, Fai
 
     let mut reported = OUTBOX.to_owned();
     let mut report_due = Instant::now();
+    let mut is_accepted = false;
     loop {
         let events: Vec<_> = match watcher.next().await? {
-            MachineNews::State(part) => part.records.into_iter().map(|record| (record.key, record.value)).collect(),
+            MachineNews::State(part) => {
+                // The state may be that of a new cluster, which must accept the position before it moves on.
+                while !is_accepted && !report(client, &file, &last).await? {
+                    tokio::time::sleep(REPORT_EVERY).await;
+                }
+                is_accepted = true;
+                part.records.into_iter().map(|record| (record.key, record.value)).collect()
+            }
+            MachineNews::Reset { .. } => {
+                is_accepted = false;
+                continue;
+            }
             // A change without a value is a deletion.
             MachineNews::Changes(entry) => {
                 entry.changes.into_iter().filter_map(|change| Some((change.key, change.value?))).collect()
@@ -41,14 +55,29 @@ pub(crate) async fn consume(client: &LedgerClient, path: &Path) -> Result<!, Fai
             }
         }
 
-        // The cluster may delete what it is told of, so that has to be durable first.
         if last != reported && Instant::now() >= report_due {
-            file.sync_data()?;
-            match client.propose_once(&Action::Consumed { key: last.clone() }.into()).await {
-                Ok(_) => reported.clone_from(&last),
-                Err(error) => eprintln!("the outbox keeps its events for now: {error}"),
+            if report(client, &file, &last).await? {
+                reported.clone_from(&last);
             }
-            report_due = Instant::now() + Duration::from_secs(1);
+            report_due = Instant::now() + REPORT_EVERY;
+        }
+    }
+}
+
+/// Tells the cluster the last key of the file. Returns whether it has answered.
+async fn report(client: &LedgerClient, file: &File, last: &str) -> Result<bool, Failure> {
+    // The cluster may delete what it is told of, so that has to be durable first.
+    file.sync_data()?;
+    match client.propose_once(&Action::Consumed { key: last.to_owned() }.into()).await {
+        Ok(Ok(())) => Ok(true),
+        Ok(Err(refusal)) => Err(format!(
+            "the cluster refuses the file's last key {last} ({refusal:?}): move the file away to get all events that \
+             this cluster keeps"
+        )
+        .into()),
+        Err(error) => {
+            eprintln!("the outbox keeps its events for now: {error}");
+            Ok(false)
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The state machine of the ledger: accounts with their owners, and the outbox.
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 
 use conveyor_raft::client::TypedClient;
 use conveyor_raft::state_machine::{Cause, Changes, RecordVisitor, encode_value};
@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const OUTBOX: &str = "/outbox/";
 /// The names in the certificates of the consumers.
 pub(crate) const CONSUMERS: [&str; 2] = ["audit", "mail"];
+/// The most events that one command deletes. A watcher gets all changes of a command in one message.
+const TRIM_STEP: usize = 1000;
 
 /// Its query is the name of an account, and the answer is the balance.
 pub(crate) type LedgerClient = TypedClient<InMemory<Ledger>, str, u64>;
@@ -21,6 +23,9 @@ pub(crate) struct Ledger {
     pub(crate) outbox: BTreeMap<String, Event>,
     /// The last key that each consumer has.
     consumed: BTreeMap<String, String>,
+    /// Version 1 has shorter keys, accepts any position, and deletes without a limit.
+    #[serde(default)]
+    version: u16,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -62,6 +67,8 @@ pub(crate) enum Action {
     Consumed {
         key: String,
     },
+    /// Deletes further events that all consumers have. The leader proposes this.
+    Trim,
 }
 
 impl From<Action> for Command {
@@ -76,6 +83,7 @@ pub(crate) enum Refusal {
     NoSuchAccount,
     NotYourAccount,
     NotAConsumer,
+    PositionOfAnotherLog,
     TooLittleMoney,
     TooMuchMoney,
 }
@@ -87,7 +95,8 @@ impl Ledger {
     }
 
     /// Returns the events of a command. A refused one changes nothing.
-    fn execute(&mut self, Command { caller, action }: Command, changes: &mut Changes) -> Result<Vec<Event>, Refusal> {
+    fn execute(&mut self, at: &ApplyContext, command: Command, changes: &mut Changes) -> Result<Vec<Event>, Refusal> {
+        let Command { caller, action } = command;
         match action {
             Action::Open { account } if self.accounts.contains_key(&account) => Err(Refusal::NameTaken),
             Action::Open { account } => {
@@ -104,9 +113,16 @@ impl Ledger {
                 Ok(vec![Event::Debited { account: from, amount }, credited])
             }
             Action::Consumed { .. } if !CONSUMERS.contains(&caller.as_str()) => Err(Refusal::NotAConsumer),
+            Action::Consumed { key } if self.version >= 2 && self.hides_events(at, &key) => {
+                Err(Refusal::PositionOfAnotherLog)
+            }
             Action::Consumed { key } => {
                 self.consumed.insert(caller, key);
-                self.delete_consumed(changes);
+                self.trim(changes);
+                Ok(Vec::new())
+            }
+            Action::Trim => {
+                self.trim(changes);
                 Ok(Vec::new())
             }
         }
@@ -118,13 +134,37 @@ impl Ledger {
         Ok(Event::Credited { account, amount })
     }
 
-    /// Deletes the events that all consumers have.
-    fn delete_consumed(&mut self, changes: &mut Changes) {
+    /// The key of a command's `nth` event. The zeros make keys sort as their numbers do. Unlike a counter, the index
+    /// also rises across a restore.
+    pub(crate) fn key(&self, at: &ApplyContext, nth: usize) -> String {
+        match self.version {
+            ..2 => format!("{OUTBOX}{:020}/{nth:04}", at.index),
+            _ => format!("{OUTBOX}{:020}/{nth:010}@{:020}", at.index, at.time_us),
+        }
+    }
+
+    /// Whether a consumer at `position` would pass over events that are newer than its last one, or still to come. A
+    /// cluster that is founded anew gives out the same indexes again, but at later times.
+    fn hides_events(&self, at: &ApplyContext, position: &str) -> bool {
+        let time = |key: &str| key.split_once('@').and_then(|(_, time)| time.parse::<u64>().ok());
+        let newest_passed = self.outbox.range::<str, _>((Bound::Unbounded, Bound::Included(position))).next_back();
+        *position >= *self.key(at, 0) || newest_passed.is_some_and(|(key, _)| time(key) > time(position))
+    }
+
+    /// Whether all consumers have the oldest event.
+    fn can_trim(&self) -> bool {
         let slowest = CONSUMERS.iter().map(|name| self.consumed.get(*name)).min().flatten();
-        while let Some(oldest) = self.outbox.first_entry()
-            && Some(oldest.key()) <= slowest
+        self.outbox.first_key_value().is_some_and(|(oldest, _)| Some(oldest) <= slowest)
+    }
+
+    fn trim(&mut self, changes: &mut Changes) {
+        let mut left = if self.version >= 2 { TRIM_STEP } else { usize::MAX };
+        while left > 0
+            && self.can_trim()
+            && let Some((key, _)) = self.outbox.pop_first()
         {
-            changes.delete(Cause::Command, oldest.remove_entry().0);
+            changes.delete(Cause::Command, key);
+            left -= 1;
         }
     }
 }
@@ -134,19 +174,33 @@ impl SerdeStateMachine for Ledger {
     type Response = Result<(), Refusal>;
 
     const TELLS_CHANGES: bool = true;
+    const VERSIONS: RangeInclusive<u16> = 1..=2;
+
+    fn command_version(command: &Command) -> u16 {
+        if matches!(command.action, Action::Trim) { 2 } else { 1 }
+    }
+
+    fn upgrade(&mut self, _: &ApplyContext, version: u16, _: &mut Changes) {
+        self.version = version;
+        // Version 1 has not checked these positions.
+        self.consumed.clear();
+    }
 
     fn apply(&mut self, context: &ApplyContext, command: Command) -> Self::Response {
         self.apply_and_tell(context, command, &mut Changes::disabled())
     }
 
     fn apply_and_tell(&mut self, context: &ApplyContext, command: Command, changes: &mut Changes) -> Self::Response {
-        for (position, event) in self.execute(command, changes)?.into_iter().enumerate() {
-            // The zeros make keys sort as their numbers do. Unlike a counter, the index also rises across a restore.
-            let key = format!("{OUTBOX}{:020}/{position:04}", context.index);
+        for (nth, event) in self.execute(context, command, changes)?.into_iter().enumerate() {
+            let key = self.key(context, nth);
             changes.put(Cause::Command, &key, encode_value(&event));
             self.outbox.insert(key, event);
         }
         Ok(())
+    }
+
+    fn due(&self, _: u64) -> Option<Command> {
+        (self.version >= 2 && self.can_trim()).then(|| Action::Trim.into())
     }
 
     fn scan(&self, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {

@@ -10,13 +10,14 @@ use conveyor_raft::client::{MachineNews, WatchFailure};
 use conveyor_raft::grpc::Role;
 use conveyor_raft::node::{WatchError, WatchEvent};
 use conveyor_raft::server::{Server, ServerBuilder, TestServer};
-use conveyor_raft::{WatchFrom, WatchOptions};
+use conveyor_raft::state_machine::Changes;
+use conveyor_raft::{ApplyContext, SerdeStateMachine, WatchFrom, WatchOptions};
 use tokio::task::JoinHandle;
 
 use crate::common::clusters::until;
 use crate::common::processes::{Site, stderr};
 use crate::common::waiting_guard;
-use crate::ledger::example::state::{Action, LedgerClient, OUTBOX};
+use crate::ledger::example::state::{Action, CONSUMERS, Command, Ledger, LedgerClient, OUTBOX, Refusal};
 use crate::ledger::example::{self, consumer::consume};
 use crate::ledger::{Machine, charge, client, client_of, deposit, fund, funded, open, prepare, shell, start};
 use crate::test_server::Outcome;
@@ -205,5 +206,124 @@ async fn a_consumer_misses_and_repeats_nothing_through_kills_restarts_and_a_rest
     while !keys(&server).await.is_empty() {
         watch.next().await?;
     }
+    Ok(server.stop().await?)
+}
+
+/// A ledger without a node. Each command has the next index, and a later time.
+#[derive(Clone)]
+struct Log(Ledger, ApplyContext);
+
+impl Log {
+    fn new(version: u16, time_us: u64, events: usize) -> Self {
+        let mut log = Self(Ledger::default(), ApplyContext { index: 1, term: 1, time_us });
+        if version > 1 {
+            log.0.upgrade(&log.1, version, &mut Changes::disabled());
+        }
+        assert_eq!(log.apply(open("shop")), Ok(()));
+        log.add(events);
+        log
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Refusal> {
+        self.1.index += 1;
+        self.1.time_us += 1;
+        self.0.apply(&self.1, command)
+    }
+
+    fn add(&mut self, events: usize) {
+        (0..events).for_each(|_| assert_eq!(self.apply(deposit("shop", 1)), Ok(())));
+    }
+
+    fn last(&self) -> String {
+        self.0.outbox.keys().next_back().expect("an event").clone()
+    }
+
+    /// All consumers report a key. Returns the last response, and the number of events that are left.
+    fn report(&mut self, key: &str) -> (Result<(), Refusal>, usize) {
+        let command = |name: &str| Command { caller: name.into(), action: Action::Consumed { key: key.into() } };
+        let [.., response] = CONSUMERS.map(|name| self.apply(command(name)));
+        (response, self.0.outbox.len())
+    }
+}
+
+#[test]
+fn the_keys_of_a_large_command_keep_their_order() {
+    let Log(ledger, at) = Log::new(2, 0, 0);
+    assert!([0, 9_999, 10_000, 999_999_999, u32::MAX as usize].map(|nth| ledger.key(&at, nth)).is_sorted());
+}
+
+#[test]
+fn a_position_is_refused_by_a_new_cluster_of_any_length_but_not_by_a_restored_one() {
+    let mut old = Log::new(2, 1_000, 10);
+    let mut restored = old.clone();
+    old.add(10);
+    for events in [5, 20, 50] {
+        assert_eq!(Log::new(2, 2_000, events).report(&old.last()), (Err(Refusal::PositionOfAnotherLog), events));
+    }
+
+    restored.1 = ApplyContext { index: 2_000, term: 2, time_us: 2_000 };
+    restored.add(3);
+    assert_eq!(restored.report(&old.last()), (Ok(()), 3));
+    assert_eq!(old.report(&old.last()), (Ok(()), 0));
+}
+
+#[test]
+fn events_are_deleted_in_steps_and_only_up_to_the_position() {
+    let mut log = Log::new(2, 0, 2_500);
+    let position = log.last();
+    log.add(7);
+    assert!(log.0.due(0).is_none());
+
+    let mut left = vec![log.report(&position).1];
+    while let Some(command) = log.0.due(0) {
+        assert_eq!(log.apply(command), Ok(()));
+        left.push(log.0.outbox.len());
+    }
+    assert_eq!(left, [1_507, 507, 7]);
+}
+
+#[test]
+fn keys_and_trimming_change_only_with_the_upgrade() {
+    let mut log = Log::new(1, 0, 1_500);
+    let position = log.last();
+    assert_eq!(position, "/outbox/00000000000000001502/0000");
+
+    let mut misled = log.clone();
+    assert_eq!(misled.report("/outbox/9"), (Ok(()), 0));
+    misled.add(1);
+    assert!(misled.0.due(0).is_none());
+    misled.0.upgrade(&misled.1, 2, &mut Changes::disabled());
+    assert!(misled.0.due(0).is_none());
+
+    log.0.upgrade(&log.1, 2, &mut Changes::disabled());
+    log.add(1);
+    assert!(log.last() > position);
+    assert_eq!(log.report(&position), (Ok(()), 501));
+}
+
+#[tokio::test]
+async fn a_consumer_stops_at_a_new_cluster_and_gets_all_events_with_a_new_file() -> Outcome {
+    let _guard = waiting_guard();
+    let old = Log::new(2, 0, 10).last();
+    let site = Site::new(1);
+    prepare(&site).await;
+    let server = start(&site, 1).await;
+    let bank = client_of(&site, "operator");
+    fund(&client_of(&site, "ann"), &bank).await;
+    // The new log has passed the old position, so events follow it.
+    for amount in 1..=12 {
+        assert_eq!(bank.propose_once(&deposit("shop", amount)).await?, Ok(()));
+    }
+
+    let file = site.path("audit");
+    fs::write(&file, format!("{old} an event\n"))?;
+    let Err(error) = consume(&client_of(&site, "audit"), &file).await;
+    assert!(error.to_string().contains("move the file away"), "{error}");
+    assert_eq!(fs::read_to_string(&file)?.lines().count(), 1);
+
+    fs::remove_file(&file)?;
+    let consumer = Consumer::start(&site, "audit", file);
+    consumer.has_all_up_to(12).await;
+    consumer.kill().await;
     Ok(server.stop().await?)
 }
