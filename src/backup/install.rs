@@ -24,6 +24,8 @@ use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verifi
 
 /// Marks a restored directory whose files have begun to move. The data directory is no longer as it was judged then.
 const BEGUN: &str = "TAKING-UP";
+/// The mark before it has its name, if [`move_file`] has to copy it.
+const BEGUN_COPY: &str = "TAKING-UP.copy";
 
 /// Replaces the blank log in `data_dir` by the restored one that waits at [`restored_directory`], and removes one that
 /// a crash left incomplete. Returns whether there was one. Call it before you open the node's store, which would be in
@@ -58,7 +60,7 @@ pub(crate) fn replace_blank(data_dir: &Path, owner: Option<LogIdentity>) -> Resu
     let is_begun = restored.join(BEGUN).exists();
 
     if content == Content::Member {
-        if is_begun && !restored.join(META_FILE).exists() {
+        if is_begun && has_moved(&restored) {
             return run(&removal_of(&restored), data_dir).map(|()| true);
         }
         // A member needs nothing from there, so only a restore that was surely meant for it is a reason not to start.
@@ -162,7 +164,14 @@ fn waiting_restore(dir: &Path, owner: Option<LogIdentity>) -> Result<Option<Wait
 }
 
 fn foreign_entry<'a>(dir: &Path, names: &'a [String]) -> Option<&'a String> {
-    names.iter().find(|name| !(is_node_file(name) || *name == BEGUN) || !dir.join(name).is_file())
+    let is_own = |name: &str| is_node_file(name) || [BEGUN, BEGUN_COPY].contains(&name);
+    names.iter().find(|name| !is_own(name) || !dir.join(name).is_file())
+}
+
+/// Whether the log of a restored directory has moved. META goes last, and a crash after its copy leaves it in both.
+fn has_moved(restored: &Path) -> bool {
+    let is_left = |name: &String| is_node_file(name) && name != META_FILE && name != LOCK_FILE;
+    names_in(restored).is_ok_and(|names| !names.iter().any(is_left))
 }
 
 fn in_the_way(restored: &Path, obstacle: &Obstacle) -> RestoreError {
@@ -239,8 +248,10 @@ fn replacement(data_dir: &Path, restored: &Path) -> io::Result<Vec<Step>> {
 }
 
 /// The steps that remove a restored directory whose log has moved.
-fn removal_of(restored: &Path) -> [Step; 3] {
+fn removal_of(restored: &Path) -> [Step; 5] {
     [
+        Step::Remove(restored.join(META_FILE)),
+        Step::Remove(restored.join(BEGUN_COPY)),
         Step::Remove(restored.join(LOCK_FILE)),
         Step::Remove(restored.join(BEGUN)),
         Step::RemoveDirectory(restored.to_owned()),

@@ -165,9 +165,11 @@ fn a_restore_waits_while_it_would_destroy_data_or_is_not_whole() {
             fs::remove_file(place.data.join(name)).expect("removed");
         }
 
-        fs::write(place.restored.join("notes"), "notes").expect("written");
-        refused_for("has written notes");
-        fs::remove_file(place.restored.join("notes")).expect("removed");
+        for name in ["notes", "META.copy"] {
+            fs::write(place.restored.join(name), "notes").expect("written");
+            refused_for(&format!("has written {name}"));
+            fs::remove_file(place.restored.join(name)).expect("removed");
+        }
 
         // As release 0.1.13 leaves it after a crash between two moves.
         let snapshot = names_in(&place.restored).expect("listed").into_iter().find(|name| is_snapshot(name));
@@ -244,4 +246,32 @@ async fn files_that_cannot_be_renamed_into_the_data_directory_are_copied() {
     assert!(!restored.exists());
     assert_eq!(read_log(&place.data).expect("whole").incarnation, me.incarnation);
     place.start(&place.data).await.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_restore_is_taken_up_after_a_crash_within_any_copy() {
+    let source = Place::new(false);
+    source.start(&source.data).await.shutdown().await;
+    let me = source.restore(&source.restored);
+    let count = replacement(&source.data, &source.restored).expect("planned").len();
+
+    for crash in 0..count {
+        for has_name in [false, true] {
+            let place = Place::new(false);
+            link_files(&source.data, &place.data);
+            link_files(&source.restored, &place.restored);
+            let steps = replacement(&place.data, &place.restored).expect("planned");
+            let Step::Move(from, to) = &steps[crash] else { continue };
+            run(&steps[..crash], &place.data).expect("done");
+            if has_name {
+                fs::copy(from, to).expect("copied");
+            } else {
+                fs::write(to.with_added_extension("copy"), "a part").expect("written");
+            }
+
+            assert!(replace_blank(&place.data, None).expect("taken up"), "{:?}", steps[crash]);
+            assert_eq!(read_log(&place.data).expect("whole").incarnation, me.incarnation);
+            assert!(!place.restored.exists(), "{:?}", steps[crash]);
+        }
+    }
 }
