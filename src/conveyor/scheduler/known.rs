@@ -3,9 +3,11 @@
 use std::borrow::Cow;
 
 use super::fleet::Fleet;
-use super::settling::has_confirmed;
+use super::settling::{Progress, has_confirmed, has_equal_successor};
 use crate::conveyor::delivery::predecessors;
-use crate::router::{Id, OrderedMap, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget};
+use crate::router::{
+    Id, OrderedMap, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget, is_same_address,
+};
 use crate::types::LogIndex;
 
 pub(super) struct Known<'a> {
@@ -14,8 +16,7 @@ pub(super) struct Known<'a> {
     pub(super) placement: Cow<'a, Placement>,
     /// The revision of the placement, or 0 if the state has none.
     pub(super) revision: LogIndex,
-    /// The leaving and revoked runners whose last step every live sidecar has heard of.
-    pub(super) settled: Vec<Id>,
+    pub(super) progress: Progress,
     /// Whether all runners are known to stem from the wanted version, so that equal ids mean equal stages.
     pub(super) has_one_version: bool,
 }
@@ -26,7 +27,25 @@ impl<'a> Known<'a> {
             Some(placed) => (Cow::Borrowed(&placed.placement), placed.revision),
             None => (Cow::Owned(adopted(state, pipeline)), 0),
         };
-        Self { state, pipeline, placement, revision, settled: Vec::new(), has_one_version: false }
+        Self { state, pipeline, placement, revision, progress: Progress::default(), has_one_version: false }
+    }
+
+    /// Takes the runners out of the placement that reserve an address only from an equal successor.
+    pub(super) fn take_succeeded(&mut self, fleet: &Fleet) -> Vec<Runner> {
+        let reserved = self.progress.reserved.iter().filter_map(|(id, _)| self.placement.runner(id));
+        let succeeded: Vec<_> =
+            reserved.filter(|runner| has_equal_successor(self.state, fleet, runner)).cloned().collect();
+        if !succeeded.is_empty() {
+            self.placement.to_mut().runners.retain(|runner| !succeeded.contains(runner));
+        }
+        succeeded
+    }
+
+    /// The lost entry for which this sidecar's address is reserved, if there is one.
+    pub(super) fn reserved_for(&self, sidecar: &Id) -> Option<&Id> {
+        let endpoint = &self.state.sidecars.get(sidecar)?.endpoint;
+        let is_there = |id: &Id| self.placement.runner(id).is_some_and(|at| is_same_address(&at.endpoint, endpoint));
+        self.progress.reserved.iter().find(|(id, _)| is_there(id)).map(|(_, entry)| entry)
     }
 
     /// Whether a sidecar has received the last change of its table.

@@ -37,7 +37,7 @@ use layout::Layout;
 use matching::{Need, Offer};
 pub(super) use near_misses::near_misses;
 use pools::Pools;
-use settling::Retiring;
+use settling::{Progress, Retiring};
 use silence::Silent;
 pub(super) use silence::rests_on;
 use transition::Step;
@@ -84,6 +84,8 @@ struct Pipeline {
     /// The keys under which the pipeline is listed in `users`, and whether it could use more sidecars of each.
     offers: BTreeMap<Offer, bool>,
     retiring: Retiring,
+    /// The progress of its former runners when it was last considered.
+    progress: Progress,
     /// Whether all its runners are known to stem from the placed version.
     has_one_version: bool,
 }
@@ -170,7 +172,8 @@ impl Scheduler {
         self.dirty.append(&mut self.settling);
         for id in &self.retiring {
             if let Some(pipeline) = self.pipelines.get_mut(id)
-                && !pipeline.retiring.settled(state, &self.fleet, id).is_empty()
+                && let progress = pipeline.retiring.progress(state, &self.fleet, id, self.heartbeats.lost_us)
+                && (!progress.settled.is_empty() || progress != pipeline.progress)
             {
                 self.dirty.insert(id.clone());
             }
@@ -352,12 +355,16 @@ impl Scheduler {
         let pipeline = self.pipelines.entry(id.clone()).or_default();
         pipeline.note_versions(&known.placement);
         known.has_one_version = pipeline.has_one_version;
-        known.settled = pipeline.retiring.settled(state, &self.fleet, id);
+        known.progress = pipeline.retiring.progress(state, &self.fleet, id, self.heartbeats.lost_us);
+        let succeeded = known.take_succeeded(&self.fleet);
 
         let wanted = pipeline.wanted.as_ref();
-        let Some(next) = next(&known, &self.fleet, wanted, relieved) else {
+        let Some(mut next) = next(&known, &self.fleet, wanted, relieved) else {
             return;
         };
+        next.is_retiring |= !succeeded.is_empty();
+        transition::keep_reserved(&mut next.placement, succeeded, known.revision);
+        pipeline.progress.clone_from(&known.progress);
 
         let offers = offers(id, wanted, &next);
         let is_wanted = wanted.is_some();
@@ -529,7 +536,7 @@ fn next(
     let is_settling = !placement.waits.is_empty()
         || (placement.version, &placement.sources) != (version, &sources)
         || sidecars.iter().any(|id| placement.runner(id).is_none())
-        || (layout.is_short && !known.settled.is_empty())
+        || (layout.is_short && !known.progress.settled.is_empty())
         || states().any(|state| matches!(state, RunnerState::Joining | RunnerState::Replaced));
     let is_retiring = states().any(|state| state >= RunnerState::Leaving);
     let is_short = layout.is_short || !waits.is_empty();

@@ -9,7 +9,7 @@
 //! 3. Routes move to a target that has had its table, unless the old target is overdue or lost, or nothing runs yet.
 //!    The old one keeps its table until the entries have heard of the move.
 //! 4. Batches go to addresses, so the second rule also binds the next sidecar at a target's address. A revoked runner
-//!    stays in the placement, with that address, for as long as a route may lead there.
+//!    stays in the placement, with that address, for as long as a route may lead there, also that of a lost entry.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use super::matching::Need;
 use crate::conveyor::delivery::predecessors;
 use crate::conveyor::description::namespace_of;
 use crate::router::RunnerState::{Active, Joining, Leaving, Replaced, Revoked};
-use crate::router::{Id, Placement, Runner};
+use crate::router::{Id, Placement, Runner, is_same_address};
 
 /// One step of a pipeline.
 pub(super) struct Step<'a> {
@@ -88,7 +88,7 @@ impl<'a> Step<'a> {
             {
                 self.next.runners.push(barred(id));
                 let source = self.next.stages.iter().find(|stage| stage.is_source());
-                self.next.waits.extend(source.map(|stage| wait(stage, reused_address(id))));
+                self.next.waits.extend(source.map(|stage| wait(stage, reused_address(self.known, id))));
             }
         }
     }
@@ -120,8 +120,10 @@ impl<'a> Step<'a> {
             }
 
             let reason = match self.known.predecessor(id, wanted.entry, &wanted.stages) {
-                Some(_) => reused_address(id),
-                None => format!("the heartbeats which show that the earlier table of {id:?} is no longer used"),
+                None if self.known.reserved_for(id).is_none() => {
+                    format!("the heartbeats which show that the earlier table of {id:?} is no longer used")
+                }
+                _ => reused_address(self.known, id),
             };
             let stages = goal.stages.iter().filter(|stage| wanted.stages.contains(&stage.stage_id));
             self.next.waits.extend(stages.map(|stage| wait(stage, reason.clone())));
@@ -218,7 +220,7 @@ impl<'a> Step<'a> {
     /// except those that `keeps` names.
     fn finish(&mut self, keeps: impl Fn(&str) -> bool) {
         self.next.runners.retain_mut(|runner| {
-            if !self.known.settled.contains(&runner.sidecar_id) {
+            if !self.known.progress.settled.contains(&runner.sidecar_id) {
                 return true;
             }
             let before = self.known.placement.runner(&runner.sidecar_id);
@@ -232,7 +234,28 @@ impl<'a> Step<'a> {
     }
 }
 
-fn reused_address(sidecar: &Id) -> String {
+/// Puts back the runners of [`Known::take_succeeded`], unless a target has taken their place and guards the address.
+pub(super) fn keep_reserved(next: &mut Placement, former: Vec<Runner>, revision: u64) {
+    for old in former {
+        let takes_place = |new: &Runner| {
+            !new.entry
+                && (new.state != Revoked || new.sidecar_id == old.sidecar_id)
+                && is_same_address(&new.endpoint, &old.endpoint)
+        };
+        if !next.runners.iter().any(takes_place) {
+            let is_named = next.runner(&old.sidecar_id).is_some();
+            next.runners.push(if is_named { vacated(old, revision) } else { old });
+        }
+    }
+}
+
+fn reused_address(known: &Known<'_>, sidecar: &Id) -> String {
+    if let Some(entry) = known.reserved_for(sidecar) {
+        return format!(
+            "the lost sidecar {entry:?}, which may still send batches for another stage to the address of \
+             {sidecar:?}; if its pod has stopped, remove it with `sidecars remove`"
+        );
+    }
     format!("the heartbeats which show that batches for an earlier sidecar no longer go to the address of {sidecar:?}")
 }
 

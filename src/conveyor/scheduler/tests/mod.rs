@@ -1,5 +1,6 @@
 //! The scheduler over a state machine and modelled sidecars.
 
+mod addresses;
 mod answers;
 mod members;
 mod namespaces;

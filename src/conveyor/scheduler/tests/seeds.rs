@@ -4,7 +4,8 @@
 //!
 //! This rests on the assumptions that `docs/conveyor/placement.md` states:
 //!
-//! 1. The batch's entry is not lost, or has had an answer since.
+//! 1. The batch's entry is not lost, or has had an answer since. The batch of one of Conveyor's own sidecars that is
+//!    lost still passes the services of some version.
 //! 2. No sidecar that the batch reaches has missed the answers to its last two counted heartbeats. One that has
 //!    missed six in a row has had a round of checks since.
 //! 3. A sidecar that is removed or displaced has stopped.
@@ -186,7 +187,29 @@ impl Run {
         self.world.schedule(cut);
     }
 
+    /// An update may have renumbered the stages, so only their services count.
+    fn check_lost_sources(&self) {
+        for (id, sidecar) in self.world.sidecars.iter().filter(|(_, sidecar)| self.is_real && sidecar.is_stale) {
+            for pipeline in sidecar.tables.keys().filter(|_| SOURCES.contains(&self.offers[id][0])) {
+                let Some(path) = self.world.path(id, pipeline) else { continue };
+                let mut targets = path.iter().filter(|at| **at != id);
+                if targets.any(|at| self.world.sidecars[*at].missed >= 2 || self.unchecked.contains(*at)) {
+                    continue;
+                }
+
+                let passed: BTreeSet<&str> = path.iter().map(|at| self.offers[*at][0]).collect();
+                let is_whole = self.versions[pipeline.as_str()].iter().any(|config| {
+                    let stages = expected(config, &self.offers[id]);
+                    let stages = config.stages.iter().filter(|stage| stages.contains(&*stage.id));
+                    stages.map(service_of).collect::<BTreeSet<_>>() == passed
+                });
+                assert!(is_whole, "{pipeline} at the lost {id} passes {path:?}");
+            }
+        }
+    }
+
     fn check(&mut self) {
+        self.check_lost_sources();
         let sidecars = self.world.sidecars.iter().filter(|(_, sidecar)| !sidecar.is_stale);
         for (id, sidecar) in sidecars {
             for pipeline in sidecar.tables.keys() {
@@ -268,6 +291,13 @@ impl Run {
         }
         for sidecar_id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
             self.world.apply(RouterCommand::DrainSidecar { sidecar_id, undo: true });
+        }
+
+        // The sources that have stopped would reserve addresses for 20 minutes.
+        let stopped = self.offers.iter().filter(|(id, _)| !self.world.sidecars.contains_key(*id));
+        let stopped = stopped.filter(|(_, services)| self.is_real && SOURCES.contains(&services[0]));
+        for id in Vec::from_iter(stopped.map(|(id, _)| id.clone())) {
+            self.world.apply(RouterCommand::deregister_sidecar(id));
         }
 
         (0..240).for_each(|_| self.second(true));
