@@ -8,6 +8,7 @@ use super::error::BackupError;
 use super::id::{BackupId, BackupIdError};
 use super::listing::Listed;
 use super::store::BackupStore;
+use crate::node::history::History;
 use crate::types::{ClusterId, Incarnation, LogIndex, Micros};
 
 /// The schedule of automatic backups.
@@ -38,6 +39,8 @@ pub(crate) struct Due {
 pub(crate) struct Series {
     pub(crate) cluster: ClusterId,
     pub(crate) founding: Incarnation,
+    /// At a sole voter, what tells the backups of commands that its log has lost. They are no part of the series.
+    pub(crate) history: Option<History>,
 }
 
 impl Automatic {
@@ -50,7 +53,7 @@ impl Automatic {
         now: SystemTime,
     ) -> Result<Due, BackupError> {
         let newest = series.confirmed(store)?.pop();
-        // The index has fallen if the volume of a sole member was put back to an earlier time.
+        // The index has fallen if the volumes were put back to an earlier time.
         let has_changed = index > 0 && newest.as_ref().is_none_or(|backup| backup.info.applied.index != index);
         let due = self.due_after(newest, store, now)?;
         Ok(Due { next: due.next.filter(|_| has_changed), ..due })
@@ -147,8 +150,38 @@ impl Series {
         Ok(all)
     }
 
+    /// Renames the automatic backups of a lost history, which a later start could not tell from the series.
+    pub(crate) fn rename_lost(self, store: &BackupStore) {
+        // The caller finds out by itself that the directory cannot be listed.
+        let listed = self.history.and_then(|_| store.list().ok()).unwrap_or_default();
+        for backup in listed.whole.iter().filter(|backup| self.has_named(backup) && self.is_lost(backup)) {
+            let name = backup.id.as_str().replacen("auto-", "lost-history-", 1);
+            let kept = name.parse().expect("a generated name is far below the limit of its length");
+            let outcome = match store.rename(&backup.id, &kept) {
+                Ok(()) => format!("It is kept as {kept}"),
+                Err(error) => format!("Move it away before the next start, since it cannot be renamed ({error})"),
+            };
+            tracing::warn!(
+                dir = %store.dir().display(),
+                "the backup {} has commands that this node's log lacks, so the data directory is an old copy or has \
+                 lost entries. {outcome}. To get those commands back, restore the newest such backup (docs/backups.md)",
+                backup.id
+            );
+        }
+    }
+
+    /// Whether a backup of this cluster has commands that the log has lost.
+    pub(crate) fn is_lost(self, Listed { info, .. }: &Listed) -> bool {
+        self.history.is_some_and(|history| history.has_lost(info.applied.index, info.time_us))
+    }
+
+    /// Whether the backup counts for the schedule, and may be deleted.
+    pub(crate) fn includes(self, backup: &Listed) -> bool {
+        self.has_named(backup) && !self.is_lost(backup)
+    }
+
     /// Whether this founding has made the backup by itself.
-    pub(crate) fn includes(self, Listed { id, info, .. }: &Listed) -> bool {
+    fn has_named(self, Listed { id, info, .. }: &Listed) -> bool {
         let name = self.name(info.applied.index, info.time_us, !id.is_unconfirmed());
         info.cluster == self.cluster && name.as_ref() == Ok(id)
     }
@@ -175,7 +208,7 @@ mod tests {
     use crate::router::RouterStateMachine;
     use crate::state_machine::StateMachine;
 
-    const OWN: Series = Series { cluster: ClusterId([7; 16]), founding: Incarnation([1; 16]) };
+    const OWN: Series = Series { cluster: ClusterId([7; 16]), founding: Incarnation([1; 16]), history: None };
     const HOURLY: Automatic = Automatic { every: Duration::from_secs(3600), keep: 1 };
 
     fn make_named(store: &BackupStore, id: BackupId, index: LogIndex, time_us: Micros) -> BackupId {
@@ -267,6 +300,31 @@ mod tests {
 
         make_named(&store, OWN.name(150, 5000, true).expect("id"), 150, 5000);
         assert_eq!(next(150), None);
+    }
+
+    #[test]
+    fn backups_of_a_lost_history_are_never_deleted_and_leave_the_series() {
+        let (_dir, store) = store(LIMITS);
+        let history = Some(History { last_at_start: 10, from_us: 1000, until_us: 2000 });
+        let series = Series { history, ..OWN };
+        let make = |(index, time_us, is_confirmed)| {
+            make_named(&store, OWN.name(index, time_us, is_confirmed).expect("id"), index, time_us)
+        };
+        let own = [(10, 10, true), (11, 1000, true), (500, 2000, true)].map(make);
+        // The last one is from before the clock was set back.
+        let lost = [(11, 11, true), (90, 90, false), (70, 3000, true)].map(make);
+        make_named(&store, id("nightly"), 80, 80);
+
+        assert_eq!(series.dispensable(&store).expect("readable").len(), 2);
+        assert_eq!(HOURLY.prune(&store, series).expect("pruned"), own[..2]);
+        series.rename_lost(&store);
+        assert_eq!(HOURLY.prune(&store, OWN).expect("pruned"), []);
+
+        let mut expected = Vec::from(lost.map(|name| id(&name.as_str().replace("auto", "lost-history"))));
+        expected.extend([own[2].clone(), id("nightly")]);
+        expected.sort();
+        let found = store.list().expect("readable").whole;
+        assert_eq!(Vec::from_iter(found.into_iter().map(|backup| backup.id)), expected);
     }
 
     #[test]

@@ -178,6 +178,14 @@ impl BackupStore {
         }
     }
 
+    /// Gives a backup another name, in place of any that has it.
+    #[cfg(feature = "grpc")]
+    pub(super) fn rename(&self, from: &BackupId, to: &BackupId) -> Result<(), BackupError> {
+        let path = self.path(from, SUFFIX);
+        fs::rename(&path, self.path(to, SUFFIX)).map_err(|error| self.explain(from, &path, error))?;
+        self.sync_dir()
+    }
+
     /// The upload of this name, if one is known.
     pub fn upload(&self, id: &BackupId) -> Option<Upload> {
         self.forget_old_uploads();

@@ -59,6 +59,7 @@ pub(crate) struct ContextParts {
     pub(crate) began_empty: bool,
     pub(crate) is_unconfirmed: bool,
     pub(crate) may_found: bool,
+    pub(crate) sole_start: Option<(LogIndex, Micros)>,
 }
 
 /// Shared by the driver, the applier and every handle.
@@ -134,6 +135,9 @@ pub(crate) struct NodeContext {
     pub(super) confirmed: AtomicBool,
     /// The log was empty at the start, and not under repair. Fixed.
     pub(super) began_empty: bool,
+    /// The last index of the log and the wall clock at the start, if the node was the sole voter then. Fixed.
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "backups ask for it"))]
+    pub(super) sole_start: Option<(LogIndex, Micros)>,
     /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
     /// The start sets it, and the driver clears it.
     pub(super) may_found: watch::Sender<bool>,
@@ -223,6 +227,7 @@ impl NodeContext {
             killed: AtomicBool::new(false),
             confirmed: AtomicBool::new(!parts.is_unconfirmed),
             began_empty: parts.began_empty,
+            sole_start: parts.sole_start,
             may_found: watch::Sender::new(parts.may_found),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),

@@ -18,6 +18,8 @@ mod facts;
 pub(crate) mod footprint;
 pub(crate) mod handle;
 mod health;
+#[cfg(feature = "grpc")]
+pub(crate) mod history;
 pub(crate) mod inbox;
 pub(crate) mod metrics;
 pub(crate) mod options;

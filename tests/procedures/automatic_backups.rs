@@ -283,3 +283,53 @@ async fn a_member_that_lags_behind_a_shared_directory_makes_no_backup_of_its_old
     until("it has caught up", || due().filter(|due| *due == 0.0));
     assert!(!site.log(1).contains("snapshot=unconfirmed-"), "{}", site.log(1));
 }
+
+#[tokio::test]
+async fn a_start_from_an_old_directory_keeps_the_later_backups_also_if_they_appear_late() {
+    const WARNING: &str = "has commands that this node's log lacks";
+    let _guard = common::waiting_guard();
+    let Node { running, site, dir, .. } = Node::start(None).await;
+    site.reset(1, "every_s = 1\n", "every_s = 1\nkeep = 1\n");
+    assert!(running.terminate().success());
+    let copied = std::process::Command::new("cp").arg("-a").args([site.path("data-1"), site.path("old")]).status();
+    assert!(copied.expect("cp runs").success());
+
+    // An ordinary restart rotates its backups as before.
+    let running = site.start(1);
+    let commit = async || crate::support::volumes::commit(&site).await;
+    let only_backup = |index| {
+        wait_for_backup(&dir, index);
+        until("the rotation", || <[String; 1]>::try_from(files(&dir)).ok())
+    };
+    commit().await;
+    let [later] = only_backup(commit().await);
+    let create = |name| {
+        let certs = site.path("certs");
+        let certs = certs.to_str().expect("UTF-8");
+        let made = processes::run(&["backup", "create", name, "--certs", certs, "-e", &site.endpoint(1)]);
+        assert!(made.status.success(), "{}", stderr(&made));
+    };
+    create("unconfirmed-nightly");
+    assert!(running.terminate().success());
+    assert!(later.starts_with("auto-") && !site.log(1).contains(WARNING), "{}", site.log(1));
+
+    // The share is not mounted at the start, and meanwhile the log passes the index of that backup.
+    let hidden = [later.as_str(), "unconfirmed-nightly.snapshot"];
+    hidden.iter().for_each(|name| fs::rename(dir.join(name), site.path(name)).expect("moved"));
+    fs::remove_dir_all(site.path("data-1")).expect("removed");
+    fs::rename(site.path("old"), site.path("data-1")).expect("moved");
+    let _running = site.start(1);
+    for _ in 0..5 {
+        commit().await;
+    }
+    only_backup(commit().await);
+    hidden.iter().for_each(|name| fs::rename(site.path(name), dir.join(name)).expect("moved"));
+
+    until("a warning", || site.log(1).contains(WARNING).then_some(()));
+    wait_for_backup(&dir, commit().await);
+    assert!(files(&dir).contains(&later.replace("auto", "lost-history")), "{:?}", files(&dir));
+    assert_eq!(site.log(1).matches(WARNING).count(), 1);
+
+    create("nightly");
+    assert!(dir.join(hidden[1]).exists(), "a backup replaces no unconfirmed one of a lost history");
+}

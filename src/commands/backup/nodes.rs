@@ -43,7 +43,7 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
                     if nth > 0 {
                         note!("note: the backup is at {endpoint}");
                     }
-                    delete_replaced(client, node, &made).await;
+                    delete_replaced(client, endpoint, node, &made).await;
                     return Ok(made);
                 }
                 Ok(None) => {}
@@ -135,7 +135,7 @@ fn no_quorum(name: &str, newest: &StateMetadata) -> Failure {
 
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The `node` that has made it
 /// has done so in its own directory.
-async fn delete_replaced(client: &Client, node: Channel, made: &SnapshotMetadata) {
+async fn delete_replaced(client: &Client, maker: &str, node: Channel, made: &SnapshotMetadata) {
     // A search behind a balancer would slow every `create`. A backup that it misses does no harm.
     let connections = client
         .endpoints()
@@ -152,8 +152,11 @@ async fn delete_replaced(client: &Client, node: Channel, made: &SnapshotMetadata
         return;
     };
     let replaced = status.log_start_index..=made.commit_index;
+    // One that the node has kept may be of a lost history, which only the node can tell.
+    let kept = search.found.iter().find(|old| old.endpoint == maker).map(|old| old.backup.clone());
     for mut old in search.found {
-        if old.backup.cluster_id != made.cluster_id || !replaced.contains(&old.backup.commit_index) {
+        let is_kept = kept.as_ref() == Some(&old.backup);
+        if is_kept || old.backup.cluster_id != made.cluster_id || !replaced.contains(&old.backup.commit_index) {
             continue;
         }
         let name = &old.backup.snapshot_id;

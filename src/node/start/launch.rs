@@ -17,6 +17,7 @@ use crate::core::{BootstrapMembers, Configuration, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
 use crate::node::addresses::{Addresses, advertise_listed};
+use crate::node::clock::{Clock, Now};
 use crate::node::context::{ContextParts, NodeContext};
 use crate::node::driver::{Driver, Parts, SnapshotParts};
 use crate::node::event_loop;
@@ -231,6 +232,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     // a member that has lost its volume.
     let is_intact = log.repairing().is_none();
     let began_empty = is_intact && log.last().index == 0;
+    let is_sole_voter = stored_members(&restored).is_some_and(|members| members.is_quorum(|voter| voter == me));
     let (view, new_applier) = replica.into_view(restored.applied);
     let parts = ContextParts {
         inbox,
@@ -241,6 +243,7 @@ fn launch<M: Medium, N: RaftNetwork>(
         began_empty,
         is_unconfirmed: !is_intact || !log.closed_cleanly() || began_empty,
         may_found: began_empty && !cluster.joins && !facts.abstains,
+        sole_start: is_sole_voter.then(|| (log.last().index, Now::read(&Clock::start()).wall)),
     };
     let context = Arc::new(NodeContext::new(me, cluster.credentials.cluster(), listening, options, view, parts));
 
@@ -256,7 +259,6 @@ fn launch<M: Medium, N: RaftNetwork>(
     let founding = cluster.founding(&listed, &facts);
     let core = restored.core(me, settings(&context.options, me), founding, context.clock.now());
     let replayed = replay_end(&core);
-    let is_sole_voter = core.configuration().is_some_and(|members| members.is_quorum(|voter| voter == me));
 
     let to_applier = jobs.clone();
     let parts = Parts {

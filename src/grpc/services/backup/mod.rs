@@ -303,7 +303,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 let lacks_space = matches!(error, BackupError::Full { .. });
                 disk.explain(explain(&error), &job, trigger, lacks_space)
             })?;
-            remove_replaced(&disk.store, &made, log_start);
+            remove_replaced(&disk, &made, log_start);
             Ok(made)
         };
 
@@ -323,7 +323,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     fn series(&self) -> Series {
-        Series { cluster: self.node.status().cluster, founding: self.node.founding() }
+        Series { cluster: self.node.status().cluster, founding: self.node.founding(), history: self.node.history() }
     }
 
     /// A job for a call, if there is a permit.
@@ -382,11 +382,12 @@ fn read_back(scratch: &mut AnyReplica, written: &mut dyn io::Read, digest: u128)
 
 /// Deletes the unconfirmed backup of the same name, if the one that was `made` holds all its commands. One from
 /// before the start of the log may be of an earlier cluster with this id, above which a restored one begins.
-fn remove_replaced(store: &BackupStore, made: &Listed, log_start: LogIndex) {
+fn remove_replaced(Disk { store, series, .. }: &Disk, made: &Listed, log_start: LogIndex) {
     let is_replaced = |old: &Listed| {
         old.id.as_str().strip_prefix(BackupId::UNCONFIRMED) == Some(made.id.as_str())
             && old.info.cluster == made.info.cluster
             && (log_start..=made.info.applied.index).contains(&old.info.applied.index)
+            && !series.is_lost(old)
     };
     if let Some(Listed { id, .. }) = store.list().unwrap_or_default().whole.into_iter().find(is_replaced) {
         match store.delete(&id) {

@@ -155,6 +155,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             if is_first && let Some(advice) = disk.series.advice_on_older_names(&disk.store) {
                 tracing::warn!(dir = %disk.store.dir().display(), "{advice}");
             }
+            // Each look does so, since a share may be mounted over the empty directory at any time.
+            disk.series.rename_lost(&disk.store);
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
             disk.relieve_log();
             Ok((automatic.due(&disk.store, disk.series, index, now)?, disk.free()))
@@ -237,6 +239,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             self.set_timestamp(DUE, SystemTime::UNIX_EPOCH);
         }
 
+        // The history has grown since the backup began.
+        let series = self.series();
         let store = self.store.clone();
         for snapshot in blocking(move || automatic.prune(&store, series)).await? {
             tracing::info!(%snapshot, "an old backup was removed");
