@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine, StateMachine};
 use tempfile::TempDir;
 
@@ -50,6 +51,7 @@ fn builder(node_id: u64) -> NodeBuilder {
         election_timeout_max_ms: 2000,
         heartbeat_interval_ms: 100,
     })
+    .log(LogOptions { allow_unsupported_fs: true, ..LogOptions::default() })
 }
 
 /// Three nodes with mapped logs, and QUIC with mutual TLS.

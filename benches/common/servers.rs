@@ -212,7 +212,7 @@ fn settings(side: &Side, node: usize, is_test: bool) -> String {
     };
     // A test runs unoptimised nodes beside other tests.
     let of_test = if is_test {
-        "[raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000\n[wal]\nsegment_bytes = 8388608"
+        "segment_bytes = 8388608\n[raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000"
     } else {
         ""
     };
@@ -223,6 +223,7 @@ fn settings(side: &Side, node: usize, is_test: bool) -> String {
          cert = 'certs/node-{node}/peer.pem'\n\
          key = 'certs/node-{node}/peer.key'\n\
          [edge]\n{edge}\n\
+         [wal]\nallow_unsupported_fs = true\n\
          {of_test}\n"
     )
 }

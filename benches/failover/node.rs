@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conveyor_raft::quic::{CredentialFiles, Credentials};
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RaftRole, RouterCommand, RouterStateMachine};
 
 use crate::clock::now;
@@ -50,7 +51,8 @@ pub(crate) async fn run(Task(id, folder, addresses): Task) {
         election_timeout_max_ms: TIMEOUT_MAX_MS,
         heartbeat_interval_ms: HEARTBEAT_MS,
     };
-    let node = RaftNode::new(config, RouterStateMachine::new(), cluster).await;
+    let log = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
+    let node = RaftNode::builder(config).log(log).start(RouterStateMachine::new(), cluster).await;
     let node = node.expect("the node starts");
     for task in 0..TASKS {
         tokio::spawn(propose(node.clone(), task));

@@ -10,6 +10,7 @@ use conveyor_raft::network::{EventSink, LinkClass};
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::quic::{PeerTransportStats, RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::snapshot::SnapshotOptions;
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode, StateMachine};
 use tempfile::TempDir;
 
@@ -106,7 +107,8 @@ impl<S: StateMachine> Nodes<S> {
         let cluster =
             Cluster::new(data, credentials, setup.addresses[id as usize - 1], members).compression(setup.compression);
         let config = RaftConfig { node_id: id, ..setup.timing };
-        let builder = RaftNode::builder(config).snapshots(setup.snapshots.clone());
+        let log = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
+        let builder = RaftNode::builder(config).log(log).snapshots(setup.snapshots.clone());
         let builder = builder.direct_writes(setup.direct_writes);
         // A node hashes a serde state when writes pause. Here they pause only while another cluster is measured.
         let builder = builder.compare_fingerprints(false);

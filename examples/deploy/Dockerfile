@@ -22,7 +22,7 @@ RUN useradd --system --uid 10001 --home-dir /var/lib/conveyor-raft --create-home
 # Under Conveyor's operator, see conveyor-cluster.yaml.
 ARG RUN_AS=10001:10001
 USER $RUN_AS
-VOLUME /var/lib/conveyor-raft
+# A VOLUME here would hide a missing mount, without which a node refuses to begin its log.
 EXPOSE 50051/tcp 50052/udp 9090/tcp
 # SIGTERM transfers leadership and closes the log.
 STOPSIGNAL SIGTERM

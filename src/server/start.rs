@@ -19,6 +19,7 @@ use crate::node::handle::store::ReleaseStore;
 use crate::node::options::NodeOptions;
 use crate::node::start::abstention::Backups;
 use crate::node::start::launch;
+use crate::node::start::volume::check_volume;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{AnyNode, NodeBuilder};
 use crate::quic::Credentials;
@@ -73,6 +74,7 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
     let Checked { node, cluster, .. } = check(config).await?;
     let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: node.raft.node_id };
     check_directory(&config.node.data_dir, identity, &node.log)?;
+    check_volume(&config.node.data_dir, &node.log)?;
     preflight::check(config).await
 }
 
@@ -120,6 +122,8 @@ pub(super) async fn start(
     node.allows_stopped_replay |= stays_up;
     node.backups = config.backup.dir.clone().map(|dir| Backups { dir, newest_of });
     let owner = LogIdentity { cluster: cluster.credentials.cluster(), node: id };
+    // Once the store is there, a restored directory looks like one in which a node has run.
+    check_volume(&config.node.data_dir, &node.log)?;
     let replica = open(host, config, owner).await?;
     let node = launch::over_quic(node, replica, cluster.client_endpoint(&endpoint)).await?;
     opened();

@@ -14,6 +14,8 @@ const ZFS: u64 = 0x2fc1_2fc1;
 
 const VOLATILE: &str = "overlayfs with the option volatile";
 const HIDDEN_OPTIONS: &str = "overlayfs with options that /proc does not show";
+const CONTAINER: &str = "overlayfs, as in a container without a volume";
+const RAM: &str = "tmpfs";
 
 const SIGNAL: &str = "where a full disk could end the process by a signal (SIGBUS), because WriteMode::Mapped and \
                       SyncPolicy::UnsafeNoSync share the log's mapping with its files";
@@ -45,6 +47,8 @@ pub(super) fn risk(found: &str) -> &'static str {
     match found {
         VOLATILE => "which ignores syncs, so that a crash of the machine loses acknowledged commands",
         HIDDEN_OPTIONS => "which ignores syncs if one of them is volatile",
+        CONTAINER => "so a new log would be lost with the container, and all its acknowledged commands too",
+        RAM => "so a new log would be lost when the machine or the pod restarts, and all its acknowledged commands too",
         _ => KNOWN.iter().find(|known| known.1 == found).map_or(UNTESTED, |known| known.2),
     }
 }
@@ -75,6 +79,15 @@ impl FileSystem {
 
     pub(super) fn is_ram(self) -> bool {
         self.kind == Some(TMPFS)
+    }
+
+    /// The name of the file system, if it vanishes with its container or at a restart.
+    pub(super) fn ephemeral(self) -> Option<&'static str> {
+        match self.kind? {
+            OVERLAY => Some(CONTAINER),
+            TMPFS => Some(RAM),
+            _ => None,
+        }
     }
 
     /// Refuses a file system that puts the log at risk, unless the options allow it.
@@ -153,6 +166,14 @@ mod tests {
                 assert!(said.is_none_or(|said| said.contains("SIGBUS")));
             }
         }
+    }
+
+    #[test]
+    fn only_overlayfs_and_tmpfs_are_ephemeral() {
+        let risk_of = |kind| FileSystem { kind, is_volatile: Some(false) }.ephemeral().map(risk);
+        assert!(risk_of(Some(OVERLAY)).is_some_and(|risk| risk.contains("lost with the container")));
+        assert!(risk_of(Some(TMPFS)).is_some_and(|risk| risk.contains("restarts")));
+        assert_eq!([Some(EXT4), Some(XFS), Some(BTRFS), Some(ZFS), None].map(risk_of), [None; 5]);
     }
 
     #[test]

@@ -104,6 +104,7 @@ pub(crate) use offline::OfflineLog;
 #[doc(hidden)]
 pub use options::LogIdentity;
 pub use options::{LogCounters, LogOptions, SyncPolicy, WriteMode};
+pub(crate) use preflight::ephemeral_refusal;
 #[doc(hidden)]
 pub use preflight::{check_directory, check_writable};
 #[doc(hidden)]

@@ -89,8 +89,9 @@ pub struct LogOptions {
     /// announced. Default 0: none.
     pub election_timeout_min_ms: u32,
     /// Allows any file system. Without it, the log needs ext4, XFS or tmpfs, or else [`WriteMode::Through`], which is
-    /// the default on a disk, on btrfs, ZFS or an overlayfs that is not `volatile`. A refusal names its risk. Default
-    /// false.
+    /// the default on a disk, on btrfs, ZFS or an overlayfs that is not `volatile`. In a build without debug
+    /// assertions, a node also needs this to begin a log on overlayfs or tmpfs, except below [`std::env::temp_dir`]. A
+    /// refusal names its risk. Default false.
     pub allow_unsupported_fs: bool,
     /// Treats a damaged tail as torn if the only evidence against that is that the machine was not restarted, so that
     /// the page cache should be intact. Set it for one start after a disk error. Default false.

@@ -32,6 +32,15 @@ pub fn check_directory(path: &Path, identity: LogIdentity, options: &LogOptions)
     }
 }
 
+/// Why a directory is no place for a new log, if its file system is ephemeral and it is not below `temporary`. The
+/// directory need not exist yet. Opening the log reports one that cannot be used at all.
+pub(crate) fn ephemeral_refusal(path: &Path, temporary: &Path) -> Option<OpenError> {
+    let nearest = check_writable(path).ok()?.canonicalize().ok()?;
+    let found = FileSystem::of(&File::open(&nearest).ok()?).ok()?.ephemeral()?.to_owned();
+    let is_temporary = temporary.canonicalize().is_ok_and(|temporary| nearest.starts_with(temporary));
+    (!is_temporary).then(|| OpenError::UnsupportedFileSystem { directory: path.display().to_string(), found })
+}
+
 /// Checks that this process could write to a directory, or create it. Returns the longest part of the path that exists.
 ///
 /// # Errors

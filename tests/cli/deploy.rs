@@ -429,7 +429,8 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
     assert!(of("RUN")[1].contains(&format!("--uid {} ", user["runAsUser"])));
     let mounts = node["volumeMounts"].as_array().expect("mounts").iter();
     let mut places = mounts.map(|mount| mount["mountPath"].as_str().expect("a path"));
-    assert!(places.any(|place| of("VOLUME") == [place]));
+    assert!(places.any(|place| of("RUN")[1].contains(&format!("--home-dir {place} "))));
+    assert!(image.iter().all(|instruction| instruction.0 != "VOLUME"), "it would hide a missing volume");
     let ports = node["ports"].as_array().expect("ports").iter();
     let ports = ports.map(|port| {
         let protocol = port["protocol"].as_str().expect("a protocol").to_lowercase();

@@ -93,3 +93,36 @@ async fn recover_reads_a_read_only_copy_unless_a_node_has_its_lock() {
     lock.lock().expect("locked");
     assert!(stderr(&recover()).contains("is in use"));
 }
+
+#[tokio::test]
+async fn only_an_optimised_build_refuses_a_new_log_on_an_overlay_and_it_opens_an_existing_one() {
+    let _guard = common::waiting_guard();
+    let below = disk_in_memory();
+    let overlay = below.as_ref().and_then(|below| below.overlay(""));
+    if !common::needs("overlayfs", overlay.is_some()) {
+        return;
+    }
+    let (site, data) = site_on(overlay.as_ref().expect("mounted"));
+    let program = |args: &[&str]| {
+        let mut command = Command::new(host());
+        command.args(args).arg("--config").arg(site.config(1)).env("TMPDIR", site.dir.path());
+        command
+    };
+
+    let checked = program(&["config", "check"]).output().expect("it runs");
+    assert_eq!(checked.status.success(), cfg!(debug_assertions), "{}", stderr(&checked));
+    let mut first = program(&["serve"]);
+    if !checked.status.success() {
+        for said in [stderr(&checked), stderr(&first.output().expect("it runs"))] {
+            assert!(said.contains("lost with the container") && !data.exists(), "{said}");
+        }
+        first = program(&["serve"]);
+        first.env("CONVEYOR_RAFT__WAL__ALLOW_UNSUPPORTED_FS", "true");
+    }
+
+    let node = site.spawn(&mut first, 1);
+    let index = commit(&site).await;
+    node.kill();
+    let _node = site.spawn(&mut program(&["serve"]), 1);
+    assert!(commit(&site).await > index);
+}

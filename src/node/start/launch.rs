@@ -12,6 +12,7 @@ use super::founding::{check_start, raise_term};
 use super::lines::{log_opened, log_start};
 use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
+use super::volume::check_volume;
 use crate::config::{Cluster, ConfigError, RaftConfig, limits};
 use crate::core::{BootstrapMembers, Configuration, RaftCore, Settings, Support};
 use crate::error::StartError;
@@ -84,6 +85,7 @@ pub(super) async fn on_disk<N: RaftNetwork>(
         if !is_start_logged {
             log_start(node, host_version.as_deref(), &dir);
         }
+        check_volume(&dir, log)?;
         let medium = MappedDir::open(&dir, sink, log)?;
         warn_of_foreign_files(node, &dir, has_store);
         Ok(medium.with_direct_writes(direct_writes))

@@ -14,3 +14,4 @@ pub(crate) mod restore;
 pub(super) mod restore_error;
 pub(super) mod threads;
 mod trimming;
+pub(crate) mod volume;
