@@ -27,7 +27,7 @@ pub(crate) use forward::{
 };
 pub(crate) use frame::{Kind, MAX_FIXED, encode_into};
 pub(crate) use header::mark_compressed;
-pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit, extensions_fit};
+pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit};
 
 use crate::config::limits;
 use crate::core::Versions;

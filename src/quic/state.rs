@@ -26,7 +26,7 @@ use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LinkQualities, LocalFacts, NetworkEvent};
 use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
-use crate::wire::{Compressor, Extensions, FrameLimits, extensions_fit};
+use crate::wire::{Compressor, Extensions, FrameLimits};
 
 /// A peer has shown that this node's id belongs to another data directory, in a cluster with another founding.
 #[derive(Clone, Copy, Debug)]
@@ -183,9 +183,6 @@ impl Shared {
 
     /// The extensions with which this node sends on a connection that it has dialled.
     pub(super) fn sends_with(&self, link: &Link) -> Extensions {
-        if !extensions_fit(&lock(&self.facts)) {
-            return Extensions::default();
-        }
         Extensions { lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4, ..link.extensions }
     }
 

@@ -185,7 +185,7 @@ impl Hello {
             | (u8::from(self.extensions.forward_runs) * EXTENSION_FORWARD_RUNS)
             | (u8::from(facts.abstains) * ABSTAINS)
             | (u8::from(offers_level_5) * OFFERS_LEVEL_5);
-        let extensions = (bits != 0 && extensions_fit(facts)).then_some(bits);
+        let extensions = (bits != 0).then_some(bits);
         let len = len + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
@@ -226,14 +226,9 @@ impl Hello {
     }
 }
 
-/// Whether both addresses fit a hello.
+/// Whether both addresses fit a hello, and leave room for the extensions. Without those a node would offer too low a
+/// feature level.
 pub(crate) fn addresses_fit(facts: &LocalFacts) -> bool {
-    let room = HELLO_MAX - size_of::<Raw>() - 4;
-    facts.peer_address.len() + facts.client_endpoint.len() <= room
-}
-
-/// Whether the addresses leave room for the extensions. Otherwise the node's connections do without them.
-pub(crate) fn extensions_fit(facts: &LocalFacts) -> bool {
     size_of::<Raw>() + 4 + facts.peer_address.len() + facts.client_endpoint.len() < HELLO_MAX
 }
 

@@ -582,7 +582,7 @@ fn hello_is_pinned_and_comes_back() {
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"\xf0something new");
+    bytes.extend_from_slice(b"\xe0something new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
@@ -649,10 +649,13 @@ fn hello_addresses_are_whole_or_left_out() {
     let decoded = Hello::decode(&long.encode()).expect("valid");
     assert_eq!(decoded.facts.peer_address, "");
     let mut most = hello();
-    most.facts.peer_address = "x".repeat(HELLO_MAX - 128 - 24 - 4 - 11);
+    most.facts.peer_address = "x".repeat(HELLO_MAX - 128 - 24 - 4 - 11 - 1);
+    most.facts.knows_level = 5;
     assert!(addresses_fit(&most.facts));
     assert_eq!(most.encode().len(), HELLO_MAX);
-    assert_eq!(Hello::decode(&most.encode()), Ok(most));
+    assert_eq!(Hello::decode(&most.encode()), Ok(most.clone()));
+    most.facts.peer_address.push('x');
+    assert!(!addresses_fit(&most.facts), "the offer of level 5 would not fit");
 }
 
 #[test]
