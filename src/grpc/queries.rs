@@ -12,7 +12,7 @@ use crate::state_machine::{read_query, to_bytes};
 /// [`TypedClient::query`](crate::client::TypedClient::query).
 ///
 /// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid, and so
-/// is one with an [unknown field](super::EdgeBuilder::allow_unknown_fields).
+/// is one with an [unknown field](super::EdgeBuilder::allow_unknown_fields). That check needs `Q` to be `Serialize`.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -21,14 +21,14 @@ use crate::state_machine::{read_query, to_bytes};
 ///     Ok(stock.get(&item).copied())
 /// });
 /// ```
-pub fn typed_queries<V, Q: DeserializeOwned, A: Serialize>(
+pub fn typed_queries<V, Q: Serialize + DeserializeOwned, A: Serialize>(
     answer: impl Fn(&V, Q) -> Result<A, Status>,
 ) -> impl Fn(&V, &[u8]) -> Result<Vec<u8>, Status> {
     move |view, query| answer_typed(query, |query| answer(view, query))
 }
 
 /// Decodes a query for `answer`, and encodes what that returns.
-pub(crate) fn answer_typed<Q: DeserializeOwned, A: Serialize>(
+pub(crate) fn answer_typed<Q: Serialize + DeserializeOwned, A: Serialize>(
     query: &[u8],
     answer: impl FnOnce(Q) -> Result<A, Status>,
 ) -> Result<Vec<u8>, Status> {

@@ -13,7 +13,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// [`queries`](Self::queries). Serde encodes them and their answers. `answer` may block.
     ///
     /// A server has one type of query, so use an enum for several kinds. Any other query is refused as invalid,
-    /// and so is one with an [unknown field](Self::allow_unknown_fields).
+    /// and so is one with an [unknown field](Self::allow_unknown_fields). That check needs `Q` to be `Serialize`.
     ///
     /// ```no_run
     /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
@@ -23,7 +23,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// let builder = builder.typed_queries(|stock, item: String| Ok(stock.get(&item).copied()));
     /// # }
     /// ```
-    pub fn typed_queries<Q: DeserializeOwned + 'static, A: Serialize + 'static>(
+    pub fn typed_queries<Q: Serialize + DeserializeOwned + 'static, A: Serialize + 'static>(
         self,
         answer: impl Fn(&S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
     ) -> Self {
@@ -44,7 +44,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// });
     /// # }
     /// ```
-    pub fn typed_queries_with_caller<Q: DeserializeOwned + 'static, A: Serialize + 'static>(
+    pub fn typed_queries_with_caller<Q: Serialize + DeserializeOwned + 'static, A: Serialize + 'static>(
         self,
         answer: impl Fn(&Caller, &S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
     ) -> Self {

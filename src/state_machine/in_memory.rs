@@ -8,6 +8,7 @@ mod fingerprint;
 pub mod fuzz;
 mod losses;
 mod lossy_forms;
+mod nil_marks;
 mod places;
 mod requests;
 mod snapshot_reader;
@@ -31,16 +32,16 @@ use super::{ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreE
 use crate::types::Micros;
 use copies::Copies;
 pub(crate) use copies::take_clone_time;
-pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
+pub(crate) use fingerprint::{Detail, Fingerprint};
 pub(crate) use losses::{ignores_values, replaying, with_stored_digest};
-#[cfg(feature = "grpc")]
-pub(crate) use requests::read_query;
-use requests::read_request;
+pub(crate) use nil_marks::without_nil_marks;
 pub(crate) use requests::{Rules, UnknownFields, with_rules};
 pub(crate) use snapshot_reader::with_second_pass;
 use snapshot_reader::{Pass, SECOND_PASS, read_state};
 use stored_fields::Counted;
+#[cfg(feature = "grpc")]
+pub(crate) use unknown_fields::read_query;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;
@@ -57,18 +58,20 @@ const DIGEST_BITS: u32 = 112;
 /// From about a million keys, use persistent ones, such as those of the crate `imbl`.
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
-/// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place. A command that
-/// would change in this way is refused.
+/// a float. A snapshot keeps `Some(None)` and `Some(())`. Elsewhere they are read as `None`, as in JSON, so use an enum
+/// in their place. A command is refused if it would change in this way, if a `None` would be read as `Some`, or if a
+/// field that is written and not read would lose its value. Other conversions are allowed.
 /// Within `untagged`, a unit struct such as `PhantomData` cannot be read, so mark it `#[serde(skip)]`.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///
 /// A snapshot is not restored if the state would ignore stored values, and a replay stops at a command with a renamed
 /// field. Both checks go by samples, and follow the first 32 levels of nesting. Within `flatten`, `tag` and `untagged`
-/// they can miss a field that only one of several variants has lost. In a state, a zero, `false` and an empty text
-/// count as no value, and so does a map of such values whose keys could be the names of fields. A replay misses a
-/// rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field or still writes the
-/// old name.
+/// they can miss a field that only one of several variants has lost. A field that holds only zeros, `false`, empty
+/// texts or collections of these counts only if its struct gains a field, and one that holds only `None` never counts.
+/// A gained field with `skip_serializing_if` is not seen in or beside `flatten`, or in place of an empty collection.
+/// A replay misses a rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field or
+/// still writes the old name.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that
@@ -201,6 +204,15 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         write(command, &mut *out).and_then(|()| lossy_forms::check(command, &out[begin..])).map_err(invalid)
     }
 
+    fn encode_proposal(
+        command: &T::Command,
+        out: &mut Vec<u8>,
+        read_back: impl FnOnce(&[u8]) -> Result<Option<T::Command>, CommandError>,
+    ) -> Result<(), CommandError> {
+        write(command, &mut *out).map_err(invalid)?;
+        read_back(out)?.map_or(Ok(()), |decoded| lossy_forms::compare(command, &decoded).map_err(invalid))
+    }
+
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
         let command = unknown_fields::read_command(payload).map_err(invalid)?;
         losses::check_if_replayed(payload, &command).map_err(invalid)?;
@@ -234,9 +246,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         payload: &[u8],
         changes: &mut Changes,
     ) -> Result<T::Response, CommandError> {
-        // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
-        let command = if may_be_too_deep(payload) { read_request(payload) } else { read(payload, COMMAND_DEPTH) };
-        let command = command.map_err(invalid)?;
+        let command = requests::read_own(payload).map_err(invalid)?;
         losses::check_if_replayed(payload, &command).map_err(invalid)?;
         Ok(self.apply_and_tell(context, command, changes))
     }
@@ -290,7 +300,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
 /// A frozen state that the node can check without knowing its type.
 pub trait SerdeState: Send {
     /// Returns `None` if `Serialize` fails or the observer cancels.
-    fn fingerprint(&self, observer: Observer<'_>) -> Option<Fingerprint>;
+    fn fingerprint(&self, detail: Detail, observer: Observer<'_>) -> Option<Fingerprint>;
 
     /// Returns a decoder for what this state has written. It does not hold the state, because commands may have copied
     /// that by now, and a third copy is not needed.
@@ -320,16 +330,17 @@ impl Unreadable {
 
     /// A new snapshot is decoded as another state than was written.
     pub(crate) fn changed(field: String) -> Self {
-        let why = "a snapshot reads back as another state, as it may with nested options, a null in an option or \
-                   untagged enums. If the difference is harmless, turn the check off with \
-                   `NodeBuilder::read_back_snapshots(false)`";
+        let why = "a snapshot reads back as another state, as it may with untagged enums, or with a null in an option \
+                   until the upgrade to feature level 5 is final. If the difference is harmless, turn the check off \
+                   with `NodeBuilder::read_back_snapshots(false)`";
         Self::at_field(field, why.to_owned())
     }
 
     /// A new snapshot has a field that is not read. Turning the check off is no cure, since a start would refuse it.
     fn unread(field: String) -> Self {
-        let why = "a snapshot reads back as another state, since a field is written and not read. Use \
-                   `#[serde(default, skip_serializing)]` in place of `skip_deserializing`";
+        let why = "a snapshot reads back as another state, since a field or a variant is written and not read. Give it \
+                   the same name in both directions, or use `#[serde(default, skip_serializing)]` in place of \
+                   `skip_deserializing`";
         Self::at_field(field, why.to_owned())
     }
 
@@ -343,7 +354,7 @@ struct FrozenState<T>(Arc<T>);
 impl<T: SerdeStateMachine> Frozen for FrozenState<T> {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let mut out = BufWriter::new(out);
-        write(&*self.0, &mut out)?;
+        nil_marks::write_state(&*self.0, &mut out)?;
         out.into_inner()?;
         Ok(())
     }
@@ -354,8 +365,8 @@ impl<T: SerdeStateMachine> Frozen for FrozenState<T> {
 }
 
 impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
-    fn fingerprint(&self, observer: Observer<'_>) -> Option<Fingerprint> {
-        fingerprint::of(&*self.0, observer)
+    fn fingerprint(&self, detail: Detail, observer: Observer<'_>) -> Option<Fingerprint> {
+        fingerprint::of(&*self.0, detail, observer)
     }
 
     fn into_decoder(self: Box<Self>) -> StateDecoder {

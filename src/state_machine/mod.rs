@@ -18,8 +18,8 @@ pub use in_memory::fuzz;
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::read_query;
 pub(crate) use in_memory::{
-    Fingerprint, SerdeState, Unreadable, ignores_values, replaying, take_clone_time, with_second_pass,
-    with_stored_digest,
+    Detail, Fingerprint, SerdeState, Unreadable, ignores_values, replaying, take_clone_time, with_second_pass,
+    with_stored_digest, without_nil_marks,
 };
 pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
@@ -428,6 +428,19 @@ pub trait StateMachine: Send + 'static {
     /// Whether `decode` reads all that `encode` writes, so that a proposal need not be checked.
     #[doc(hidden)]
     const ALWAYS_DECODES: bool = false;
+
+    /// As [`encode`](Self::encode), at the node that proposes the command. `read_back` takes all of `out`, and returns
+    /// the command that a replica would decode, or `None` if that is known to be this one. An [`InMemory`] compares the
+    /// two, and so need not decode the command itself.
+    #[doc(hidden)]
+    fn encode_proposal(
+        command: &Self::Command,
+        out: &mut Vec<u8>,
+        read_back: impl FnOnce(&[u8]) -> Result<Option<Self::Command>, CommandError>,
+    ) -> Result<(), CommandError> {
+        Self::encode(command, out)?;
+        read_back(out).map(drop)
+    }
 
     /// Whether `payload` is known to decode to a command of version 1, so that a leader need not decode it for its
     /// check.

@@ -18,7 +18,8 @@ pub(crate) const CHANGE_QUERY: &[u8] = &[0, 4];
 pub(crate) const FINALIZE_QUERY: &[u8] = &[0, 5];
 /// Asks the leader whose state machines keep the versions from rising.
 pub(crate) const UNPROVEN_QUERY: &[u8] = &[0, 6];
-/// Asks a member for a fingerprint. The index follows.
-pub(crate) const FINGERPRINT_QUERY: &[u8] = &[0, 7];
 /// Asks a member why it has no room for the export of a store.
 pub(crate) const EXPORT_QUERY: &[u8] = &[0, 8];
+/// Asks a member for a fingerprint. The index follows. With 7, older releases ask for another function's, and must get
+/// no answer.
+pub(crate) const FINGERPRINT_QUERY: &[u8] = &[0, 9];

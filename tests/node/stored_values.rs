@@ -267,8 +267,65 @@ impl<S: StateMachine> StateMachine for Wrapper<S> {
     }
 
     fn digest(&self) -> u128 {
-        self.0.digest()
+        0
     }
+}
+
+#[tokio::test]
+async fn a_rollback_behind_a_wrapper_that_hides_the_version_succeeds_with_the_new_field_as_obsolete() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Prepared {
+        #[serde(flatten)]
+        user: Renamed,
+        #[serde(default, skip_serializing, rename = "limit")]
+        _limit: u8,
+    }
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Limited {
+        #[serde(flatten)]
+        user: Renamed,
+        limit: u8,
+    }
+
+    let new = TestCluster::start_with(1, held, |id| Wrapper(program::<Limited, 2>(id))).await;
+    let user = Renamed { phone: None, mail: "a@b".into() };
+    new.propose(Limited { user, limit: ten() }).await.expect("applied");
+    compact(new.node(1)).await;
+
+    let mut old = new.with_version(|id| Wrapper(program::<Renamed, 1>(id)));
+    says(old.try_restart(1).await.expect_err("refused"), &["`users.limit`", "wrapper", "the field as obsolete"]);
+    let mut cured = new.with_version(|id| Wrapper(program::<Prepared, 1>(id)));
+    cured.restart(1).await;
+    assert_eq!(cured.assert_converged_by(|state| state.users[0].user.mail.clone()).await, "a@b");
+}
+
+#[tokio::test]
+async fn a_rollback_that_stops_at_a_shorter_command_succeeds_after_a_snapshot() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Old {
+        owner: Option<u8>,
+    }
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Shorter {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        owner: Option<u8>,
+        limit: u8,
+    }
+
+    let mut old = TestCluster::start_with(1, held, program::<Old, 1>).await;
+    let mut new = old.with_version(program::<Shorter, 2>);
+    new.restart(1).await;
+    new.propose(Shorter { owner: None, limit: ten() }).await.expect("applied");
+    old.restart(1).await;
+    until("the stop", || old.node(1).status().failure.is_some()).await;
+    says(old.node(1).status().failure.expect("a failure"), &["(`limit`)", "rollback", "take a snapshot"]);
+
+    // The commands are also the state, in which one stored `owner` shows that nothing was renamed.
+    new.restart(1).await;
+    new.propose(Shorter { owner: Some(1), limit: ten() }).await.expect("applied");
+    new.node(1).take_snapshot(TIMEOUT).await.expect("taken");
+    old.restart(1).await;
+    assert_eq!(old.assert_converged_by(|state| state.users.len()).await, 2);
 }
 
 #[tokio::test]

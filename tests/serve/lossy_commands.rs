@@ -15,12 +15,27 @@ use crate::test_server::Outcome;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Command {
-    Nested { owner: Option<Option<u8>> },
+    Nested {
+        owner: Option<Option<u8>>,
+    },
     Units(Vec<Option<()>>),
     Json(Option<Value>),
     Patches(HashSet<Patch>),
     Retry(Retry),
     Untagged(Untagged),
+    Careless {
+        #[serde(default, deserialize_with = "present")]
+        owner: Option<Option<u8>>,
+    },
+    #[serde(rename_all(deserialize = "camelCase"))]
+    OneWay {
+        only_if: Option<u8>,
+    },
+    Stamped {
+        #[serde(skip)]
+        dropped: bool,
+        kept: bool,
+    },
 }
 
 /// The usual way to tell a field that is cleared from one that is left alone.
@@ -79,6 +94,9 @@ async fn a_command_that_would_change_on_its_way_is_refused() {
         (Command::Json(Some(Value::Null)), "would be decoded as `None`"),
         (Command::Retry(Retry { times: None }), "`times` is left out"),
         (Command::Untagged(Untagged::Put { key: 1, value: 2 }), "`Untagged.value`"),
+        (Command::Careless { owner: None }, "`None` in `owner` would be decoded as `Some`"),
+        (Command::OneWay { only_if: Some(0) }, "`OneWay.only_if` is written but not read"),
+        (Command::Patches([Patch { owner: None, trace: Some(1) }].into()), "`Patches.trace` is written but not read"),
     ] {
         let remote = client.propose_once(&command).await;
         assert_matches!(&remote, Err(ClientError::Invalid { why, .. }) if why.contains(cause));
@@ -86,9 +104,15 @@ async fn a_command_that_would_change_on_its_way_is_refused() {
         assert_matches!(&local, Err(ProposeError::Invalid(error)) if error.why.contains(cause));
     }
 
-    // Here the node itself would leave out the field.
-    let untyped = client.untyped().propose_bytes(*b"\x81\xa5Retry\x81\xa5times\xc0").await;
-    assert_matches!(&untyped, Err(ClientError::Invalid { why, .. }) if why.contains("`times`"));
+    // These change only when the node encodes them for the log.
+    for (sent, cause) in [
+        (&b"\x81\xa5Retry\x81\xa5times\xc0"[..], "`times`"),
+        (b"\x81\xa8Careless\x80", "`owner`"),
+        (b"\x81\xa6OneWay\x81\xa6onlyIf\x01", "`OneWay.only_if`"),
+    ] {
+        let untyped = client.untyped().propose_bytes(sent).await;
+        assert_matches!(&untyped, Err(ClientError::Invalid { why, .. }) if why.contains(cause));
+    }
     assert_eq!(node.state().await.0, 0);
 }
 
@@ -107,14 +131,45 @@ async fn the_same_forms_are_applied_if_they_are_decoded_as_written() -> Outcome 
         Command::Patches(owners.map(|owner| Patch { owner, trace: None }).collect()),
         Command::Retry(Retry { times: Some(0) }),
         Command::Untagged(Untagged::Delete { key: 1 }),
+        Command::Careless { owner: Some(None) },
+        Command::OneWay { only_if: None },
     ] {
         assert_eq!(client.propose_once(&command).await?, command);
         assert_eq!(node.propose(command.clone()).await?, command);
     }
+    Ok(())
+}
 
-    // The type itself says that this field is not to be read.
-    let traced = |trace| Command::Patches([Patch { owner: None, trace }].into());
-    assert_eq!(client.propose_once(&traced(Some(1))).await?, traced(None));
-    assert_eq!(node.propose(traced(Some(1))).await?, traced(None));
+#[tokio::test]
+async fn a_service_that_allows_unknown_fields_drops_only_those() -> Outcome {
+    let _guard = waiting_guard();
+    let server = TestServer::start(ServerBuilder::new(InMemory::<Count>::default).allow_unknown_fields()).await;
+    let client = TypedClient::<InMemory<Count>>::from(server.client(Role::Writer));
+
+    client.untyped().propose_bytes(*b"\x81\xa6OneWay\x81\xa2if\x01").await?;
+    let refused = client.propose_once(&Command::OneWay { only_if: Some(1) }).await;
+    assert_matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains("`OneWay.only_if`"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn authorize_sees_a_stamped_command_as_apply_will() -> Outcome {
+    let _guard = waiting_guard();
+    let host = ServerBuilder::new(InMemory::<Count>::default).stamp(|_, command| {
+        if let Command::Stamped { dropped, .. } = command {
+            *dropped = true;
+        }
+        Ok(())
+    });
+    let host = host.authorize(|_, command| match command {
+        Command::Stamped { dropped: false, kept: false } => Err("no stamp".to_owned()),
+        _ => Ok(()),
+    });
+    let server = TestServer::start(host).await;
+    let client = TypedClient::<InMemory<Count>>::from(server.client(Role::Writer));
+
+    let refused = client.propose_once(&Command::Stamped { dropped: false, kept: false }).await;
+    assert_matches!(&refused, Err(ClientError::Refused(status)) if status.message().contains("no stamp"));
+    client.propose_once(&Command::Stamped { dropped: false, kept: true }).await?;
     Ok(())
 }

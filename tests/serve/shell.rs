@@ -287,7 +287,7 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
 
 #[tokio::test]
 async fn what_is_applied_or_asked_is_what_was_typed() {
-    #[derive(Deserialize)]
+    #[derive(Serialize, Deserialize)]
     enum Question {
         Count,
         Double { amount: u128 },

@@ -12,7 +12,6 @@ use conveyor_raft::server::{ServerBuilder, TestServer};
 use conveyor_raft::state_machine::{CommandError, Frozen, RestoreError};
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use futures_util::future::join_all;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -63,7 +62,7 @@ async fn ask<const NEWEST: u16>(client: &Asker<NEWEST>, query: &Value) -> Vec<Re
 }
 
 #[tokio::test]
-async fn a_query_with_an_unknown_field_is_refused_unless_its_program_is_newer() -> Outcome {
+async fn a_query_with_an_unknown_field_is_refused_unless_that_is_nil_and_its_program_is_newer() -> Outcome {
     let _guard = waiting_guard();
     let server = TestServer::start(service()).await;
     let client = Asker::<2>::from(server.client(Role::Reader));
@@ -84,16 +83,38 @@ async fn a_query_with_an_unknown_field_is_refused_unless_its_program_is_newer() 
         assert_eq!(client.query(&query, Linearizable).await?.1.as_deref(), Some("ann"));
     }
     let newer = Asker::<3>::from(client.untyped().clone());
-    for answer in ask(&newer, &json!({ "owned_by": "ann", "limit": 100 })).await {
+    for answer in ask(&newer, &json!({ "owned_by": "ann", "limit": null })).await {
         assert_eq!(answer?.as_deref(), Some("ann"));
     }
+    for answer in ask(&newer, &json!({ "owned_by": "ann", "limit": 0 })).await {
+        assert_matches!(answer, Err(ClientError::Refused(status)) if status.message().contains("`limit`: this node"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_misspelt_field_of_a_query_is_refused_within_a_tagged_enum() -> Outcome {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Query {
+        List { owned_by: Option<String> },
+    }
+
+    let _guard = waiting_guard();
+    let server = TestServer::start(service().typed_queries(|_, Query::List { owned_by }| Ok(owned_by))).await;
+    let client = Asker::<2>::from(server.client(Role::Reader));
+
+    let refused = client.query(&json!({ "type": "List", "ownedBy": "eve" }), Linearizable).await;
+    assert_matches!(refused, Err(ClientError::Refused(status)) if status.message().contains("`ownedBy`"));
+    let (_, owner) = client.query(&json!({ "type": "List", "owned_by": "eve" }), Linearizable).await?;
+    assert_eq!(owner.as_deref(), Some("eve"));
     Ok(())
 }
 
 #[tokio::test]
 async fn a_host_can_allow_unknown_fields_or_take_any_query() -> Outcome {
     let _guard = waiting_guard();
-    for host in [service().allow_unknown_fields(), service().typed_queries(|_, _: IgnoredAny| Ok(()))] {
+    for host in [service().allow_unknown_fields(), service().typed_queries(|_, _: Value| Ok(()))] {
         let server = TestServer::start(host).await;
         for answer in ask(&Asker::<2>::from(server.client(Role::Reader)), &json!({ "ownedBy": "eve" })).await {
             assert_eq!(answer?, None);

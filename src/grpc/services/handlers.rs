@@ -131,9 +131,13 @@ impl Handlers {
 
     /// What a request from this origin is held to.
     pub(super) fn rules(&self, origin: Origin) -> Rules {
-        // A newer program's types write its new fields too. The version of a command says that they may be dropped.
-        let is_lenient = self.allows_unknown_fields || origin.program_version > self.newest_version;
-        let unknown_fields = if is_lenient { UnknownFields::Ignored } else { UnknownFields::Refused };
+        let unknown_fields = if self.allows_unknown_fields {
+            UnknownFields::Allowed
+        } else if origin.program_version > self.newest_version {
+            UnknownFields::OfNewerProgram
+        } else {
+            UnknownFields::Refused
+        };
         Rules { is_from_json: origin.is_json, unknown_fields }
     }
 
@@ -148,12 +152,19 @@ impl Handlers {
         // Bytes that cannot be decoded would stop every replica once they are in the log.
         let mut command = decode(Rules { is_from_json, ..Rules::default() })?;
         self.stamp(sent.caller, &mut command).map_err(Refusal::Denied)?;
-        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes)).map(Into::into);
+        let is_stamped = !self.stamps.is_empty();
+        let decoded_from = (!is_stamped).then_some(sent.bytes);
+        let payload = node.encode_as::<S>(sent.session, &command, decoded_from).map(Into::into);
 
-        // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
-        let differs = |payload: &[u8]| envelope::open(payload).is_ok_and(|(_, encoded)| encoded != sent.bytes);
-        if unknown_fields == UnknownFields::Refused && payload.as_deref().is_ok_and(differs) {
-            decode(Rules { unknown_fields, ..Rules::default() })?;
+        if let Ok(Ok((_, encoded))) = payload.as_deref().map(envelope::open) {
+            // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
+            if encoded != sent.bytes {
+                decode(Rules { unknown_fields, ..Rules::default() })?;
+            }
+            // The encoding may drop a stamp, and a rule must not trust what `apply` will not see.
+            if is_stamped && !self.checks.is_empty() {
+                command = decode_proposed::<S>(encoded).map_err(Refusal::Invalid)?;
+            }
         }
 
         self.check(sent.caller, &command).map_err(Refusal::Denied)?;

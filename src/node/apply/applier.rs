@@ -18,7 +18,7 @@ use super::copy_policy::{CopyPolicy, Treatment, pause};
 use super::memory_views::View;
 use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
-use super::replica_state::{FrozenState, Put, following};
+use super::replica_state::{FrozenState, Put, following, frozen_for};
 use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, entries_in};
@@ -297,7 +297,7 @@ impl<S: StateMachine> Applier<S> {
                     id: current.at,
                     time_us: current.time_us,
                     digest: current.state.machine.digest(),
-                    frozen: current.state.machine.freeze(),
+                    frozen: frozen_for(current.state.level, current.state.machine.freeze()),
                     sessions: current.state.sessions.clone(),
                     version: current.state.version,
                     feature_level: current.state.level,

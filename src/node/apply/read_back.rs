@@ -7,7 +7,7 @@ use super::memory::Memory;
 use super::within_memory::WithinMemory;
 use crate::node::panics::guarded;
 use crate::snapshot::Pace;
-use crate::state_machine::{Fingerprint, SerdeState, Unreadable};
+use crate::state_machine::{Detail, Fingerprint, SerdeState, Unreadable};
 
 /// A generous estimate of the memory for one scalar besides its bytes: its allocation, and its share of a collection.
 const SCALAR_BYTES: u64 = 128;
@@ -25,6 +25,7 @@ pub(crate) struct NoMemory;
 /// Returns `None` if the node stops, if it `is_cancelled`, or if `Serialize` fails, which the next snapshot reports.
 pub(super) fn fingerprint(
     state: &dyn SerdeState,
+    detail: Detail,
     pace: &mut Pace,
     is_cancelled: impl Fn() -> bool,
 ) -> Option<Fingerprint> {
@@ -33,7 +34,7 @@ pub(super) fn fingerprint(
         seen = seen.wrapping_add(1);
         !is_cancelled() && (seen != 0 || pace(0).is_ok())
     };
-    guarded("serialize", || state.fingerprint(&mut goes_on)).ok()?
+    guarded("serialize", || state.fingerprint(detail, &mut goes_on)).ok()?
 }
 
 /// Checks the snapshots of one node.
@@ -60,7 +61,7 @@ impl ReadBack {
         len: u64,
         pace: &mut Pace,
     ) -> io::Result<Option<NoMemory>> {
-        let before = fingerprint(&*state, pace, || false);
+        let before = fingerprint(&*state, Detail::Exact, pace, || false);
         let needed = len + before.as_ref().map_or(0, |found| found.scalars) * SCALAR_BYTES;
         // A collection that grows holds its old and its new table for a moment.
         if (self.memory)().is_some_and(|memory| memory.free < needed.min(memory.heap) / 2 * 3) {
@@ -90,7 +91,7 @@ impl ReadBack {
             }
         };
 
-        let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
+        let after = fingerprint(&*read.map_err(io::Error::other)?, Detail::Exact, pace, || false);
         // A shutdown may have cancelled a fingerprint.
         pace(0)?;
         let Some((before, after)) = before.zip(after).filter(|(before, after)| before.hash != after.hash) else {

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::sessions::{SessionLimits, Sessions, Upkeep, Verdict};
 use super::store_records::Progress;
-use crate::core::{READ_LEVEL, digests_conflict};
+use crate::core::{LEVEL_5, READ_LEVEL, digests_conflict};
 use crate::entry::{EntryRef, FrameError};
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
@@ -16,7 +16,9 @@ use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
-use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine, with_second_pass, with_stored_digest};
+use crate::state_machine::{
+    ApplyContext, Changes, Frozen, StateMachine, with_second_pass, with_stored_digest, without_nil_marks,
+};
 use crate::types::{EntryKind, Limit, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
@@ -304,6 +306,11 @@ pub struct FrozenState {
     pub feature_level: u32,
     /// The client sessions, which belong to this cluster.
     pub(crate) sessions: Sessions,
+}
+
+/// Makes a frozen state write only what every release with this feature level reads.
+pub(crate) fn frozen_for(level: u32, frozen: Box<dyn Frozen>) -> Box<dyn Frozen> {
+    if level >= LEVEL_5 { frozen } else { without_nil_marks(frozen) }
 }
 
 /// The sessions and the frozen state machine, in the format that [`ReplicaState::restore`] reads.

@@ -20,7 +20,7 @@ use crate::snapshot::{
     Export, ImportNeedsRoom, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead, SnapshotSum,
     StoredSnapshot, Taken, check_reserve,
 };
-use crate::state_machine::{Exported, SerdeState};
+use crate::state_machine::{Detail, Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::Files;
 
@@ -305,7 +305,7 @@ impl<F: Files> Snapshotter<F> {
     }
 
     fn fingerprint(&mut self, resting: RestingState) -> SnapshotEvent {
-        let found = fingerprint(&*resting.state, &mut self.pace, || resting.is_cancelled());
+        let found = fingerprint(&*resting.state, Detail::Stored, &mut self.pace, || resting.is_cancelled());
         SnapshotEvent::Fingerprinted(found.map(|found| StateHashes {
             index: resting.index,
             digest: resting.digest,

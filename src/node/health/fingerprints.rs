@@ -125,9 +125,11 @@ impl Fingerprints {
         stops.then(|| {
             format!(
                 "the state differs from that of a quorum at index {}, so the state machine has stopped. Keep this \
-                 node's data directory, since the quorum may be the wrong side. Correct the program, and restart this \
-                 node with it. If it stops again and the others are right, move its directory aside, start it with an \
-                 empty one, and `replace` it. If equal states only serialise differently, restart it with \
+                 node's data directory, since the quorum may be the wrong side. If this node's program stores other \
+                 values than theirs, as after adding `skip_serializing` to a field that is not empty, give it a new \
+                 version in `VERSIONS`. Otherwise correct the program, and restart this node with it. If it stops \
+                 again and the others are right, move its directory aside, start it with an empty one, and `replace` \
+                 it. If equal states only serialise differently, restart it with \
                  `NodeBuilder::compare_fingerprints(false)`",
                 own.index
             )

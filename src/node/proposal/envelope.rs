@@ -128,25 +128,27 @@ pub(crate) fn encode_again<S: StateMachine>(
 
     build(session, may_be_large, |payload| {
         let head = payload.len();
-        guarded("encode", || S::encode(command, payload)).map_err(refusal)??;
-        let encoded = match open(payload) {
-            Ok((found, _)) if found == session => &payload[head..],
-            _ => {
-                return Err(CommandError {
-                    field: "command".to_owned(),
-                    why: "`encode` must only append to its buffer".to_owned(),
-                });
-            }
-        };
+        let read_back = |payload: &[u8]| {
+            let encoded = match open(payload) {
+                Ok((found, _)) if found == session => &payload[head..],
+                _ => {
+                    return Err(CommandError {
+                        field: "command".to_owned(),
+                        why: "`encode` must only append to its buffer".to_owned(),
+                    });
+                }
+            };
 
-        if decoded_from == Some(encoded) {
-            return Ok(());
-        }
-        let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
-        with_rules(rules, || decode_proposed::<S>(encoded)).map(drop).map_err(|error| CommandError {
-            why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
-            ..error
-        })
+            if decoded_from == Some(encoded) {
+                return Ok(None);
+            }
+            let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
+            with_rules(rules, || decode_proposed::<S>(encoded)).map(Some).map_err(|error| CommandError {
+                why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
+                ..error
+            })
+        };
+        guarded("encode", || S::encode_proposal(command, payload, read_back)).map_err(refusal)?
     })
 }
 

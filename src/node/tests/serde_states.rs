@@ -13,9 +13,10 @@ use crate::core::{Change, FEATURES};
 use crate::node::apply::applier::ApplyJob;
 use crate::node::inbox::Request;
 use crate::node::untyped::info::MachineInfo;
-use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
+use crate::state_machine::{ApplyContext, Detail, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::{Micros, NodeId};
 use crate::wal::LogOptions;
+use crate::wire::query::FINGERPRINT_QUERY;
 
 const SECOND: Micros = 1_000_000;
 
@@ -147,7 +148,7 @@ fn an_unreadable_snapshot_keeps_the_log_and_is_retried_ever_more_rarely() {
     drivers.commit_command(Command::Null(false));
     PASSES.set(0);
     assert!((0..40).all(|_| !drivers.try_snapshot(1)));
-    assert_eq!(PASSES.get(), 2 * 4, "attempts after 0, 2, 6 and 14 s");
+    assert_eq!(PASSES.get(), 3 * 4, "attempts after 0, 2, 6 and 14 s");
     drivers.commit_command(Command::Tags(1));
     assert!(drivers.try_snapshot(1));
     assert_eq!(drivers.advice_of(1), "");
@@ -162,22 +163,36 @@ fn a_snapshot_that_would_restore_with_another_digest_keeps_the_log() {
 
 #[test]
 fn a_snapshot_that_changes_a_value_keeps_the_log() {
-    for (command, field, cure) in [
-        (Command::Null(true), "(at `note`)", "read_back_snapshots(false)"),
-        (Command::Forgotten(1), "(at `forgotten`)", "skip_serializing"),
-    ] {
-        let mut drivers = Shops::after(1, command);
-        assert!(!drivers.try_snapshot(1));
-        for words in ["reads back as another state", field, "correct its type", cure] {
-            drivers.assert_advice(1, words);
-        }
-
-        drivers.commit_command(Command::Null(false));
-        drivers.commit_command(Command::Forgotten(0));
-        drivers.run(2 * SECOND, |_| false);
-        assert!(drivers.try_snapshot(1));
-        assert_eq!(drivers.advice_of(1), "");
+    let mut drivers = Shops::after(1, Command::Forgotten(1));
+    assert!(!drivers.try_snapshot(1));
+    for words in ["reads back as another state", "(at `forgotten`)", "correct its type", "skip_serializing"] {
+        drivers.assert_advice(1, words);
     }
+
+    drivers.commit_command(Command::Forgotten(0));
+    drivers.run(2 * SECOND, |_| false);
+    assert!(drivers.try_snapshot(1));
+    assert_eq!(drivers.advice_of(1), "");
+}
+
+#[test]
+fn a_null_in_an_option_keeps_the_log_until_the_level_has_risen_and_is_then_stored() {
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
+    let mut drivers = Shops::of(InMemory::default, 3, options, |_| ());
+    (1..=3).for_each(|id| drivers.node_mut(id).upgrade((1, 3)));
+    drivers.commit_command(Command::Null(true));
+    assert!(!drivers.try_snapshot(1));
+    for words in ["reads back as another state", "(at `note`)", "feature level 5"] {
+        drivers.assert_advice(1, words);
+    }
+
+    (1..=3).for_each(|id| drivers.node_mut(id).upgrade(FEATURES));
+    drivers.run(10 * SECOND, |_| false);
+    let restored = drivers.restore_follower();
+    let note = drivers.node(restored).view().current().state.machine.view().note.clone();
+    assert_eq!(note, Some(serde_json::Value::Null));
+    assert!(drivers.try_snapshot(1));
+    assert_eq!([1, 2, 3].map(|id| drivers.advice_of(id)), ["", "", ""]);
 }
 
 #[test]
@@ -204,7 +219,7 @@ fn a_replica_that_differs_from_a_quorum_stops_its_state_machine_and_still_votes(
         let status = drivers.node(odd).context.status();
         assert_eq!((drivers.stopped(), status.stopped_at), (vec![odd], Some(status.applied_index + 1)));
         let failure = status.failure.expect("a reason");
-        assert!(failure.contains("Keep this node's data directory") && !failure.contains("skip"), "{failure}");
+        assert!(failure.contains("Keep this node's data directory") && !failure.contains("members skip"), "{failure}");
         let (reply, mut frozen) = oneshot::channel();
         drivers.node_mut(odd).applier.run(ApplyJob::Freeze(Box::new(|_| _ = reply.send(())))).expect("no failure");
         assert!(frozen.try_recv().is_err(), "it makes no backup");
@@ -298,13 +313,14 @@ fn a_difference_stops_no_replica_until_the_cluster_has_reached_the_version_of_it
     assert!(drivers.run(20 * SECOND, |drivers| drivers.node(odd).context.published().stopped_at.is_some()));
 }
 
-/// A release that hashed the same state differently would stop its nodes in a rolling upgrade.
+/// A release that hashed the same state differently under the same query would stop its nodes in a rolling upgrade.
 #[test]
-fn the_fingerprint_of_a_state_is_that_of_earlier_releases() {
+fn the_fingerprint_of_a_state_changes_only_with_its_query() {
+    assert_eq!(FINGERPRINT_QUERY, [0, 9]);
     let items = HashMap::from([(1, Item { tags: HashSet::from([2, 3]) }), (4, Item::default())]);
     let note = Some(serde_json::json!({"text": "a", "values": [-1, 0.5, true, null]}));
     let state = InMemory::new(Shop { items, note, ..Shop::default() }).freeze().as_serde_state().expect("serde");
-    assert_eq!(state.fingerprint(&mut |_| true).expect("hashed").hash, 840_851_627_593_352_475);
+    assert_eq!(state.fingerprint(Detail::Stored, &mut |_| true).expect("hashed").hash, 9_523_690_965_633_725_003);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::mem::{replace, take};
 
+use serde::de::value::MapDeserializer;
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, VariantAccess,
     Visitor,
@@ -14,7 +15,7 @@ use serde::de::{
 
 use super::excerpts;
 use super::fingerprint::{of_bytes, of_float, of_integer};
-use super::stored_fields::{Position, StoredFields};
+use super::stored_fields::{Blank, Position, StoredFields, Substitute};
 
 /// Deeper values of a state are not followed, so that a deep state needs hardly more stack than without a tracker.
 const DEPTH: usize = 32;
@@ -42,8 +43,10 @@ pub(super) enum Mode {
 enum Request {
     #[default]
     Typed,
-    /// The name of a field or a variant.
+    /// The name of a field.
     Name,
+    /// The name of a variant, which may be the value of a tag.
+    Variant,
     /// Whatever is stored as the key of a map, which may be the name of a field.
     Key,
     /// Whatever is stored. serde reads so into its buffer for `flatten`, `tag` and `untagged`.
@@ -56,10 +59,12 @@ pub(super) struct Tracker {
     mode: Mode,
     /// The input is a request. Its nesting is bounded.
     is_request: bool,
-    /// A field that looks like the tag of its struct counts as ignored. The type of a command shows whether it is one.
-    reports_tags: bool,
+    /// All paths are empty, which saves their allocations.
+    omits_names: bool,
     /// The name of the innermost struct, which is the value of its `tag`.
     struct_name: &'static str,
+    /// The variants of the enum that was just requested.
+    variants: &'static [&'static str],
     /// The fields and variants around the current value, each after a dot. An error leaves it as it is.
     path: String,
     depth: usize,
@@ -75,8 +80,6 @@ pub(super) struct Tracker {
     awaits_variant: bool,
     ignoring: bool,
     within_key: bool,
-    /// The ignored value is the tag of its struct.
-    is_tag: bool,
     /// The paths of ignored fields.
     ignored: BTreeSet<String>,
     pub(super) stored: StoredFields,
@@ -87,13 +90,12 @@ pub(super) struct Tracker {
 impl Tracker {
     /// A tracker for a request.
     pub(super) fn new(mode: Mode) -> Self {
-        Self { mode, is_request: true, reports_tags: true, ..Self::default() }
+        Self { mode, is_request: true, ..Self::default() }
     }
 
-    /// A tracker for the unknown fields of a query.
-    #[cfg(feature = "grpc")]
-    pub(super) fn of_query() -> Self {
-        Self { reports_tags: false, ..Self::new(Mode::Plain) }
+    /// A tracker that only finds out whether a request has ignored or buffered values.
+    pub(super) fn without_names() -> Self {
+        Self { omits_names: true, ..Self::new(Mode::Plain) }
     }
 
     pub(super) fn with_most_copies(most: usize) -> Self {
@@ -127,12 +129,11 @@ impl Tracker {
 
     #[inline]
     fn begin(&mut self, request: Request) {
-        let is_key = take(&mut self.at_key) && request == Request::Any;
-        self.request = if is_key { Request::Key } else { request };
-        if self.request == Request::Any {
-            self.is_incomplete = true;
-            self.stored.begin_samples(true);
-        }
+        self.request = match (request, take(&mut self.at_key)) {
+            (Request::Any, true) => Request::Key,
+            (Request::Name, false) => Request::Variant,
+            _ => request,
+        };
     }
 
     /// Whether to pass an unsigned number on as a signed one. A derived `Deserialize` takes only the former for a name,
@@ -140,7 +141,7 @@ impl Tracker {
     #[inline]
     fn signs_numbers(&self) -> bool {
         match self.request {
-            Request::Name => self.mode >= Mode::Json,
+            Request::Name | Request::Variant => self.mode >= Mode::Json,
             Request::Any => self.mode == Mode::JsonInBuffers,
             Request::Typed | Request::Key => false,
         }
@@ -152,34 +153,38 @@ impl Tracker {
         }
     }
 
+    fn collection(&mut self, len: Option<usize>) {
+        if self.ignoring || self.request == Request::Any {
+            self.stored.blank(!self.ignoring, if len == Some(0) { Blank::Empty } else { Blank::Filled });
+        }
+    }
+
     #[inline]
     fn text(&mut self, text: &str) {
         match self.request {
+            Request::Name | Request::Key | Request::Variant if self.omits_names => {}
             Request::Name | Request::Key => {
                 self.path.extend([".", text]);
                 self.stored.enter(text, self.request == Request::Key);
             }
+            Request::Variant => {
+                self.path.extend([".", text]);
+                self.stored.enter_variant(text, take(&mut self.variants));
+            }
             // A name is no value, because a struct of empty fields is empty.
             _ if self.ignoring && self.within_key && may_be_name(text) => {}
             // Nor is a tag, even if its struct is obsolete and so not written again.
-            _ if self.ignoring && !text.is_empty() && text == self.struct_name => self.is_tag = true,
+            _ if self.ignoring && !text.is_empty() && text == self.struct_name => {}
             _ => self.scalar(|| of_bytes(text)),
         }
     }
 
     /// A 128-bit integer is stored as bytes, and is empty if they are all 0.
     fn bytes(&mut self, bytes: &[u8]) {
-        if bytes != [0; 16] {
-            self.scalar(|| of_bytes(bytes));
-        }
+        self.scalar(|| if bytes == [0; 16] { 0 } else { of_bytes(bytes) });
     }
 
     fn note_ignored(&mut self) {
-        // A struct writes its tag and never reads it. The type of a query cannot show that, since it is never encoded.
-        if take(&mut self.is_tag) && !self.reports_tags {
-            return;
-        }
-
         let path = excerpts::of_path(self.path.trim_start_matches('.'));
         if self.ignored.len() < FIELDS && !self.ignored.contains(&*path) {
             self.ignored.insert(path.into_owned());
@@ -190,6 +195,23 @@ impl Tracker {
 /// An ignored struct is stored like a map, so only its keys can tell them apart.
 fn may_be_name(key: &str) -> bool {
     !key.starts_with(char::is_numeric) && key.chars().all(|letter| letter.is_alphanumeric() || "_-".contains(letter))
+}
+
+/// Skips a value, and gives the visitor another.
+#[cold]
+fn substitute<'de, D: Deserializer<'de>, V: Visitor<'de>>(
+    decoder: D,
+    visitor: V,
+    substitute: Substitute,
+) -> Result<V::Value, D::Error> {
+    decoder.deserialize_ignored_any(IgnoredAny)?;
+    match substitute {
+        Substitute::Bytes => visitor.visit_bytes(PROBE),
+        Substitute::True => visitor.visit_bool(true),
+        Substitute::Name(name) => visitor.visit_borrowed_str(name),
+        Substitute::UnknownTag => visitor.visit_u64(u64::MAX),
+        Substitute::UnknownVariant => visitor.visit_map(MapDeserializer::new(std::iter::once((u64::MAX, ())))),
+    }
 }
 
 /// A decoder, a visitor or one of the types between them, which reports to a [`Tracker`].
@@ -203,11 +225,11 @@ pub(super) struct Tracked<'t, X> {
 }
 
 macro_rules! requests {
-    ($request:ident: $($method:ident($($argument:ident: $type:ty),*))*) => {$(
+    ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
-            self.tracker.begin(Request::$request);
+            self.tracker.begin(Request::Typed);
             let value = self.inner.$method($($argument,)* self.tracker.follow(visitor));
-            self.tracker.request = Request::$request;
+            self.tracker.request = Request::Typed;
             value
         }
     )*};
@@ -258,13 +280,12 @@ impl Visitor<'_> for Wide {
 impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
-    requests! { Name: deserialize_identifier() }
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
         deserialize_bool deserialize_f32 deserialize_f64
     }
-    requests! { Typed:
+    requests! {
         deserialize_char() deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
         deserialize_option() deserialize_unit() deserialize_seq() deserialize_map()
         deserialize_unit_struct(name: &'static str)
@@ -273,12 +294,24 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         deserialize_tuple_struct(name: &'static str, len: usize)
     }
 
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
+        let Self { inner, tracker, .. } = self;
+        tracker.begin(Request::Name);
+        if let Some(other) = tracker.stored.count() {
+            return substitute(inner, visitor, other);
+        }
+        inner.deserialize_identifier(tracker.follow(visitor))
+    }
+
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
         let Self { inner, tracker, .. } = self;
         tracker.begin(Request::Any);
-        if let Some(probe) = tracker.stored.take_probe() {
-            inner.deserialize_ignored_any(IgnoredAny)?;
-            return if probe.is_bytes { visitor.visit_bytes(PROBE) } else { visitor.visit_bool(true) };
+        if let Some(other) = tracker.stored.count() {
+            return substitute(inner, visitor, other);
+        }
+        if tracker.request == Request::Any {
+            tracker.is_incomplete = true;
+            tracker.stored.begin_samples(true);
         }
 
         tracker.buffer_depth += 1;
@@ -337,6 +370,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         let Self { inner, tracker, .. } = self;
         tracker.begin(Request::Typed);
         tracker.awaits_variant = tracker.mode != Mode::Plain;
+        tracker.variants = variants;
         let value = inner.deserialize_enum(name, variants, tracker.follow(visitor));
         tracker.request = Request::Typed;
 
@@ -356,9 +390,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         let nested = replace(&mut tracker.ignoring, true);
         let value = inner.deserialize_ignored_any(tracker.follow(visitor));
         tracker.ignoring = nested;
-        if nested {
-            tracker.is_tag = false;
-        } else {
+        if !nested {
             tracker.note_ignored();
         }
         value
@@ -392,8 +424,9 @@ macro_rules! unsigned_visits {
 }
 
 macro_rules! descents {
-    ($($method:ident($access:ident))*) => {$(
+    ($($method:ident($access:ident $(, $len:ident)?))*) => {$(
         fn $method<A: $access<'de>>(self, access: A) -> Result<X::Value, A::Error> {
+            $(self.tracker.collection(access.$len());)?
             if self.tracker.depth == DEPTH && !self.tracker.is_request {
                 self.tracker.is_incomplete = true;
                 return self.inner.$method(access);
@@ -420,7 +453,7 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Tracked<'_, X> {
     visits! { |tracker, value| tracker.scalar(|| of_integer(value));
         visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128)
     }
-    visits! { |tracker, value| if value { tracker.scalar(|| of_integer(value)) }; visit_bool(bool) }
+    visits! { |tracker, value| tracker.scalar(|| of_integer(value)); visit_bool(bool) }
     unsigned_visits! { visit_u8(u8) visit_u16(u16) visit_u32(u32) visit_u64(u64) }
     visits! { |tracker, value| tracker.scalar(|| of_integer(value.cast_signed())); visit_u128(u128) }
     visits! { |tracker, value| tracker.scalar(|| of_float(value)); visit_f32(f32) visit_f64(f64) }
@@ -432,7 +465,7 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Tracked<'_, X> {
 
     descents! {
         visit_some(Deserializer) visit_newtype_struct(Deserializer)
-        visit_seq(SeqAccess) visit_map(MapAccess) visit_enum(EnumAccess)
+        visit_seq(SeqAccess, size_hint) visit_map(MapAccess, size_hint) visit_enum(EnumAccess)
     }
 
     fn visit_none<E: Error>(self) -> Result<X::Value, E> {
@@ -507,7 +540,7 @@ impl<'de, 't, X: EnumAccess<'de>> EnumAccess<'de> for Tracked<'t, X> {
 impl<'de, X: VariantAccess<'de>> VariantAccess<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
-    requests! { Typed: tuple_variant(len: usize) struct_variant(fields: &'static [&'static str]) }
+    requests! { tuple_variant(len: usize) struct_variant(fields: &'static [&'static str]) }
 
     fn unit_variant(self) -> Result<(), X::Error> {
         match self.inner.unit_variant() {

@@ -3,7 +3,9 @@
 //! The hash ignores the order of maps and of sequences, since serde shows a hash set as a sequence. Tuples keep their
 //! order. An empty value has the hash 0, and a field with that hash counts as absent, so a program may gain a field.
 //!
-//! Peers compare these hashes, so a change of the function needs a new query.
+//! Peers compare the hash of [what is stored](Detail::Stored), so a change of that function needs a new query.
+
+use std::any::type_name;
 
 use rmp_serde::encode::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
@@ -17,6 +19,16 @@ const FLOAT: u64 = 2;
 /// Gets each part of a value, and returns whether to continue.
 pub(crate) type Observer<'a> = &'a mut dyn FnMut(Seen) -> bool;
 
+/// The differences that a fingerprint shows.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Detail {
+    /// For values of one type. `Some(x)` differs from `x` and from `None`.
+    Exact,
+    /// For the states of peers, whose programs may have other types for the same stored bytes. `Some(x)` equals `x`,
+    /// and an empty field counts as absent in and beside `flatten` too.
+    Stored,
+}
+
 /// A part of a value. Names, keys and scalars are given by their hashes.
 #[derive(Clone, Copy, Debug)]
 pub enum Seen {
@@ -29,7 +41,7 @@ pub enum Seen {
     /// The latest of these values ends.
     End,
     /// A field that `skip_serializing_if` leaves out.
-    Skipped(u64),
+    Skipped(Name),
 }
 
 /// The hash of a state, and what else the pass over it has found.
@@ -43,10 +55,22 @@ pub struct Fingerprint {
 }
 
 /// Returns `None` if `Serialize` fails or the observer cancels.
-pub(super) fn of(state: &impl Serialize, observer: Observer<'_>) -> Option<Fingerprint> {
-    let mut hasher = Hasher { observer, depth: 0, found: Fingerprint::default() };
+pub(super) fn of(state: &impl Serialize, detail: Detail, observer: Observer<'_>) -> Option<Fingerprint> {
+    let mut hasher = Hasher { observer, detail, depth: 0, found: Fingerprint::default() };
     hasher.found.hash = state.serialize(&mut hasher).ok()?;
     Some(hasher.found)
+}
+
+/// Compares two values of one type. Unlike their encodings, it does not depend on the order of a hash map.
+pub(super) fn exact(value: &impl Serialize) -> Option<u64> {
+    of(value, Detail::Exact, &mut |_| true).map(|found| found.hash)
+}
+
+/// Whether a key or a value is a constant of a derived `Serialize`: the name of a field, or a tag. Only those are
+/// passed as a `str`, since no field and no key of a collection can have that type.
+#[inline]
+pub(super) fn is_constant<T: ?Sized>() -> bool {
+    type_name::<T>() == type_name::<str>()
 }
 
 #[inline]
@@ -82,6 +106,7 @@ fn pair(first: u64, second: u64) -> u64 {
 
 struct Hasher<'a> {
     observer: Observer<'a>,
+    detail: Detail,
     depth: usize,
     found: Fingerprint,
 }
@@ -110,12 +135,11 @@ impl<'a> Hasher<'a> {
     #[inline]
     fn begin<'h>(&'h mut self, variant: &str) -> Result<Parts<'h, 'a>, Error> {
         self.depth += 1;
-        let sum = of_bytes(variant);
-        let is_variant = !variant.is_empty();
-        if is_variant {
-            self.observe(Seen::Field(sum))?;
+        let variant = (!variant.is_empty()).then(|| of_bytes(variant));
+        if let Some(name) = variant {
+            self.observe(Seen::Field(name))?;
         }
-        Ok(Parts { sum, key: 0, is_variant, hasher: self })
+        Ok(Parts { sum: 0, key: 0, variant, may_have_fields: false, hasher: self })
     }
 }
 
@@ -171,12 +195,18 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
 
     compounds! {
         serialize_seq(_: Option<usize>) => "";
-        serialize_map(_: Option<usize>) => "";
         serialize_tuple(_: usize) => "";
         serialize_tuple_struct(_: Name, _: usize) => "";
         serialize_struct(_: Name, _: usize) => "";
         serialize_tuple_variant(_: Name, _: u32, variant: Name, _: usize) => variant;
         serialize_struct_variant(_: Name, _: u32, variant: Name, _: usize) => variant;
+    }
+
+    /// A struct with `flatten` is written as a map of unknown length.
+    #[inline]
+    fn serialize_map(self, len: Option<usize>) -> Result<Parts<'h, 'a>, Error> {
+        let may_have_fields = len.is_none() && self.detail == Detail::Stored;
+        Ok(Parts { may_have_fields, ..self.begin("")? })
     }
 
     #[inline]
@@ -200,7 +230,8 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
-        Ok(pair(SOME, value.serialize(self)?))
+        let hash = value.serialize(&mut *self)?;
+        Ok(if self.detail == Detail::Exact { pair(SOME, hash) } else { hash })
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Hashed {
@@ -221,25 +252,17 @@ struct Parts<'h, 'a> {
     sum: u64,
     /// The hash of the current key of a map, the position in a tuple, or 0 in a sequence.
     key: u64,
-    is_variant: bool,
+    /// The hash of the variant's name, if the parts belong to one.
+    variant: Option<u64>,
+    /// It is a map whose entries may be the fields of a struct.
+    may_have_fields: bool,
 }
 
 impl Parts<'_, '_> {
-    fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        self.key = key.serialize(&mut *self.hasher)?;
-        Ok(())
-    }
-
     fn element(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
         let hash = value.serialize(&mut *self.hasher)?;
         self.sum = self.sum.wrapping_add(pair(self.key, hash));
         Ok(())
-    }
-
-    fn entry(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        self.hasher.observe(Seen::Key(self.key))?;
-        self.element(value)?;
-        self.hasher.observe(Seen::End)
     }
 
     fn unless_empty(&mut self, value: &(impl Serialize + ?Sized)) -> Hashed {
@@ -264,29 +287,71 @@ impl Parts<'_, '_> {
         }
         self.hasher.observe(Seen::End)
     }
+
+    /// A variant is hashed as the map with one entry that it is stored as.
+    #[inline]
+    fn finish(self) -> Hashed {
+        self.hasher.depth -= 1;
+        let Some(name) = self.variant else {
+            return Ok(self.sum);
+        };
+        self.hasher.observe(Seen::End).map(|()| pair(name, self.sum))
+    }
+}
+
+impl ser::SerializeMap for Parts<'_, '_> {
+    type Ok = u64;
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        self.key = key.serialize(&mut *self.hasher)?;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.hasher.observe(Seen::Key(self.key))?;
+        self.element(value)?;
+        self.hasher.observe(Seen::End)
+    }
+
+    fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
+        &mut self,
+        key: &K,
+        value: &V,
+    ) -> Result<(), Error> {
+        self.serialize_key(key)?;
+        // A flattened unit variant is written as its name with `()`.
+        if !self.may_have_fields || !is_constant::<K>() || type_name::<V>() == type_name::<()>() {
+            return self.serialize_value(value);
+        }
+        self.hasher.observe(Seen::Key(self.key))?;
+        self.unless_empty(value)?;
+        self.hasher.observe(Seen::End)
+    }
+
+    #[inline]
+    fn end(self) -> Hashed {
+        self.finish()
+    }
 }
 
 macro_rules! parts {
-    ($($kind:ident: $($method:ident($($name:ident)?) => $add:ident),* $(| $skip:ident)?;)*) => {$(
+    ($($kind:ident: $method:ident($($name:ident)?) => $add:ident $(| $skip:ident)?;)*) => {$(
         impl ser::$kind for Parts<'_, '_> {
             type Ok = u64;
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Result<(), Error> {
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Result<(), Error> {
                 self.$add($($name,)? value)
-            })*
+            }
 
             $(fn $skip(&mut self, name: Name) -> Result<(), Error> {
-                self.hasher.observe(Seen::Skipped(of_bytes(name)))
+                self.hasher.observe(Seen::Skipped(name))
             })?
 
             #[inline]
             fn end(self) -> Hashed {
-                self.hasher.depth -= 1;
-                if self.is_variant {
-                    self.hasher.observe(Seen::End)?;
-                }
-                Ok(self.sum)
+                self.finish()
             }
         }
     )*};
@@ -294,7 +359,6 @@ macro_rules! parts {
 
 parts! {
     SerializeSeq: serialize_element() => element;
-    SerializeMap: serialize_key() => key, serialize_value() => entry;
     SerializeTuple: serialize_element() => positional;
     SerializeTupleStruct: serialize_field() => positional;
     SerializeTupleVariant: serialize_field() => positional;

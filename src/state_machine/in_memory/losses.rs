@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
-use super::stored_fields::{Counted, Probe, StoredFields};
+use super::stored_fields::{Counted, Probe, Question, StoredFields, Substitute};
 use super::{DIGEST_BITS, STATE_DEPTH, Unreadable, fingerprint, read_with, to_bytes};
 
 /// The most fields that are probed, since each probe decodes the whole value.
@@ -39,7 +39,7 @@ pub(crate) fn replaying<T>(apply: impl FnOnce() -> T) -> T {
     with_value(&IS_REPLAYED, true, apply)
 }
 
-fn with_value<V: Default, T>(key: &'static LocalKey<Cell<V>>, value: V, work: impl FnOnce() -> T) -> T {
+pub(super) fn with_value<V: Default, T>(key: &'static LocalKey<Cell<V>>, value: V, work: impl FnOnce() -> T) -> T {
     /// Also ends the value after a panic.
     struct Reset<V: Default + 'static>(&'static LocalKey<Cell<V>>);
 
@@ -73,36 +73,57 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
 
     let mut tracker = Tracker::with_fields(StoredFields::new());
     decode::<C>(stored, &mut tracker)?;
-    let lost = tracker.stored.losses(command, Counted::RenamedInCommand, &mut prober(stored, command));
+    let mut ask = prober(command, |tracker| decode(stored, tracker));
+    let lost = tracker.stored.losses(command, Counted::RenamedInCommand, &mut ask);
     if lost.is_empty() {
         return Ok(());
     }
 
     Err(io::Error::other(format!(
-        "this program would ignore stored values ({}) and has other fields in their place, so it would apply another \
-         command: give a renamed field its stored name, with `#[serde(rename = \"...\")]`",
+        "this program would ignore stored values ({}) and has other fields or variants in their place, so it would \
+         apply another command: give a renamed one its stored name, with `#[serde(rename = \"...\")]`, and keep a \
+         removed one. If this is a rollback, or an `untagged` enum has taken one variant for another, first run the \
+         release that has applied the command, and take a snapshot on each node",
         names(&lost)
     )))
 }
 
-/// Finds out whether a buffered value of `stored` has no effect on the `value` that was decoded from it.
-pub(super) fn prober<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> impl FnMut(u64) -> bool {
-    // Unlike the encoding, the hash does not depend on the order of a hash map.
-    let hash = |value: &V| fingerprint::of(value, &mut |_| true).map(|found| found.hash);
+/// Answers questions about a stored `value`, each by decoding it again with one part changed.
+pub(super) fn prober<V: Serialize>(
+    value: &V,
+    decode: impl Fn(&mut Tracker) -> io::Result<V>,
+) -> impl FnMut(Question) -> bool {
     let mut original = None;
     let mut probes = 0;
-    move |number| {
+    move |question| {
         probes += 1;
-        let changes_nothing = |is_bytes| {
-            let mut tracker = Tracker::with_fields(StoredFields::probing(Probe { number, is_bytes }));
-            let changed = decode::<V>(stored, &mut tracker);
-            changed.is_ok_and(|changed| hash(&changed) == *original.get_or_insert_with(|| hash(value)))
+        if probes > PROBES {
+            return false;
+        }
+
+        // It is `None` if the type refuses the substitute.
+        let mut is_same = |number, substitute| {
+            let changed =
+                decode(&mut Tracker::with_fields(StoredFields::probing(Probe { number, substitute }))).ok()?;
+            Some(fingerprint::exact(&changed) == *original.get_or_insert_with(|| fingerprint::exact(value)))
         };
-        probes <= PROBES && [true, false].into_iter().all(changes_nothing)
+        match question {
+            Question::Ignored(number) => {
+                [Substitute::Bytes, Substitute::True].into_iter().all(|other| is_same(number, other) == Some(true))
+            }
+            Question::OtherVariant(number) => {
+                // A tag also takes bytes for a name, which tells it from a number that is read and then dropped.
+                let mut fits = |other| is_same(number, other) == Some(true);
+                ((fits(Substitute::UnknownTag) && fits(Substitute::Bytes)) || fits(Substitute::UnknownVariant))
+                    && is_same(number, Substitute::True).is_none()
+            }
+            Question::KeptAs(number, name) => is_same(number, Substitute::Name(name)) == Some(false),
+        }
     }
 }
 
-fn decode<V: DeserializeOwned>(stored: &[u8], tracker: &mut Tracker) -> io::Result<V> {
+/// Decodes a stored value that has no marks.
+pub(super) fn decode<V: DeserializeOwned>(stored: &[u8], tracker: &mut Tracker) -> io::Result<V> {
     let decoder = Deserializer::from_read_ref(stored).with_human_readable();
     read_with(tracker.follow(PhantomData::<V>), decoder, STATE_DEPTH)
 }
@@ -110,12 +131,15 @@ fn decode<V: DeserializeOwned>(stored: &[u8], tracker: &mut Tracker) -> io::Resu
 /// Why a state with these losses is not restored.
 pub(super) fn refusal(lost: &[String], counted: Counted) -> Unreadable {
     let cure = if counted == Counted::All {
-        "give a renamed field its stored name, with `#[serde(rename = \"...\")]`. Keep an obsolete field with its type \
-         and `#[serde(default, skip_serializing)]`, or empty it first with the earlier program and take a snapshot"
+        "give a renamed field or variant its stored name, with `#[serde(rename = \"...\")]`, and keep a removed \
+         variant. Keep an obsolete field with its type and `#[serde(default, skip_serializing)]`, in each variant that \
+         had it. Or empty it first with the earlier program, take a snapshot, and remove it in a release that adds no \
+         field to its struct; older backups still need the field. If a newer program has added the field, behind a \
+         wrapper that does not pass on `digest`, go on with that program or give this one the field as obsolete"
     } else {
-        "a newer program has stored them in place of fields that this one has, so go on with that program. To roll \
-         back, first give a renamed field its earlier name there, with `#[serde(rename = \"old\", alias = \"new\")]`, \
-         and take a snapshot"
+        "a newer program has stored them in place of fields or variants that this one has, so go on with that program. \
+         To roll back, first make it write every field that this one writes, a renamed one with \
+         `#[serde(rename = \"old\", alias = \"new\")]`, and no new variant. Then take a snapshot"
     };
     let why = format!("this program would ignore stored values ({}), and then lose them: {cure}", names(lost));
     Unreadable { ignored: lost.first().map(|path| path.escape_debug().to_string()), ..Unreadable::as_a_whole(why) }

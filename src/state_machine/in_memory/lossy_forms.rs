@@ -1,8 +1,9 @@
 //! Refuses a command whose encoding leaves out a value that its decoding does not put back.
 //!
-//! A `Some` around a value that is written as nil is read as `None`, and a field that `skip_serializing_if` leaves out
-//! gets its default. Whether that changes the command depends on its `Deserialize`, so a command with either form is
-//! decoded. The two are compared by how often each field has a form, since a hash set changes its order.
+//! A `Some` around a value that is written as nil is read as `None`, a `None` may be read as `Some`, and a field that
+//! `skip_serializing_if` leaves out gets its default. Whether that changes the command depends on its `Deserialize`, so
+//! a command with such a form is decoded. The two are compared by how often each field has a form, since a hash set
+//! changes its order.
 //!
 //! A struct with `flatten` is written as a map of unknown length, and does not tell which fields it leaves out. So it
 //! is always decoded, and must not gain entries.
@@ -13,8 +14,9 @@ use std::io;
 use rmp_serde::encode::Error;
 use serde::de::DeserializeOwned;
 use serde::ser::{self, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::requests::read_request;
+use super::requests::read_own;
 
 type Name = &'static str;
 
@@ -23,6 +25,10 @@ type Name = &'static str;
 enum Form {
     Written,
     Skipped,
+    /// Each of these three is directly within so many `Some`.
+    None(u8),
+    Some(u8),
+    Unit(u8),
     /// The field contains a `Some` that is written as nil.
     SomeNil,
     /// A map of unknown length begins.
@@ -35,37 +41,51 @@ enum Form {
 #[derive(Default, PartialEq)]
 struct Counts {
     skipped: usize,
-    nils: usize,
+    some_nils: usize,
+    /// A sum of hashes, so that a nil which one field gains does not make up for one that another loses.
+    nils: u64,
     flattened: usize,
     flat_entries: usize,
 }
 
 /// Fails if `encoded` would be decoded to another value than this `command`, because of one of these forms.
 pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]) -> io::Result<()> {
-    let forms = count_lossy(command);
-    if forms == Counts::default() {
+    if count_lossy(command) == Counts::default() {
         return Ok(());
     }
     // The node refuses a command that cannot be decoded at all, and says why.
-    let Ok(decoded) = read_request::<C>(encoded) else {
-        return Ok(());
-    };
-    if count_lossy(&decoded) == forms {
+    read_own::<C>(encoded).map_or(Ok(()), |decoded| compare(command, &decoded))
+}
+
+/// As [`check`], for a caller that has `decoded` the command.
+pub(super) fn compare<C: Serialize>(command: &C, decoded: &C) -> io::Result<()> {
+    let forms = count_lossy(command);
+    if forms == Counts::default() || count_lossy(decoded) == forms {
         return Ok(());
     }
 
     let mut gained = BTreeMap::<_, isize>::new();
-    each_form(&decoded, |form, field| *gained.entry((form, field)).or_default() += 1);
+    each_form(decoded, |form, field| *gained.entry((form, field)).or_default() += 1);
     each_form(command, |form, field| *gained.entry((form, field)).or_default() -= 1);
 
-    let is_filled = |field| gained.get(&(Form::Written, field)).is_some_and(|count| *count > 0);
+    let gains = |form, field| gained.get(&(form, field)).is_some_and(|count| *count > 0);
     let within = |field: Name| if field.is_empty() { String::new() } else { format!(" in `{field}`") };
+    let becomes_some = |field| {
+        format!(
+            "`None`{} would be decoded as `Some`: leave it out with \
+             `#[serde(default, skip_serializing_if = \"Option::is_none\")]`, or use an enum in its place",
+            within(field)
+        )
+    };
     let why = gained.iter().find_map(|(&(form, field), &count)| match form {
+        Form::None(somes) if count < 0 && gains(Form::Some(somes), field) => Some(becomes_some(field)),
+        // The `double_option` of `serde_with` writes `None` as a unit, and `Some(None)` as `None`.
+        Form::Unit(somes) if count < 0 && gains(Form::None(somes), field) => Some(becomes_some(field)),
         Form::SomeNil if count < 0 => Some(format!(
             "`Some(None)`, `Some(())` or a `Some` of null{} would be decoded as `None`: use an enum in its place",
             within(field)
         )),
-        Form::Skipped if count < 0 && is_filled(field) => Some(format!(
+        Form::Skipped if count < 0 && gains(Form::Written, field) => Some(format!(
             "`{field}` is left out, and would be decoded as another value: make its `skip_serializing_if` agree with \
              its `default`"
         )),
@@ -79,13 +99,24 @@ pub(super) fn check<C: Serialize + DeserializeOwned>(command: &C, encoded: &[u8]
     why.map_or(Ok(()), |why| Err(io::Error::other(why)))
 }
 
+/// Whether a value has a `Some` that is written as nil.
+pub(super) fn has_some_nil(value: &impl Serialize) -> bool {
+    let mut is_found = false;
+    each_form(value, |form, _| is_found |= form == Form::SomeNil);
+    is_found
+}
+
 /// This allocates nothing.
 fn count_lossy(command: &impl Serialize) -> Counts {
     let mut counts = Counts::default();
-    each_form(command, |form, _| match form {
-        Form::Written => {}
+    each_form(command, |form, field| match form {
+        Form::Written | Form::Some(_) => {}
+        Form::None(somes) | Form::Unit(somes) => {
+            let seed = u64::from(somes) << 1 | u64::from(form == Form::Unit(somes));
+            counts.nils = counts.nils.wrapping_add(xxh3_64_with_seed(field.as_bytes(), seed));
+        }
         Form::Skipped => counts.skipped += 1,
-        Form::SomeNil => counts.nils += 1,
+        Form::SomeNil => counts.some_nils += 1,
         Form::Flattened => counts.flattened += 1,
         Form::FlatEntry => counts.flat_entries += 1,
     });
@@ -94,13 +125,15 @@ fn count_lossy(command: &impl Serialize) -> Counts {
 
 fn each_form(command: &impl Serialize, mut visit: impl FnMut(Form, Name)) {
     // The command has just been encoded or decoded. If its type fails now, the forms up to there are all that is known.
-    let _ = command.serialize(Search { field: "", is_flat: false, visit: &mut visit });
+    let _ = command.serialize(Search { field: "", somes: 0, is_flat: false, visit: &mut visit });
 }
 
 /// A serializer that reports forms, and returns whether its value is written as nil.
 struct Search<'a, F> {
     /// The innermost field around the value.
     field: Name,
+    /// The `Some` directly around it.
+    somes: u8,
     is_flat: bool,
     visit: &'a mut F,
 }
@@ -109,7 +142,7 @@ type IsNil = Result<bool, Error>;
 
 impl<F: FnMut(Form, Name)> Search<'_, F> {
     fn part(&mut self, field: Name, value: &(impl Serialize + ?Sized)) -> IsNil {
-        value.serialize(Search { field, is_flat: false, visit: &mut *self.visit })
+        value.serialize(Search { field, somes: 0, is_flat: false, visit: &mut *self.visit })
     }
 }
 
@@ -133,7 +166,6 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
-    methods! { bool = |_search| true; serialize_none() serialize_unit() }
     methods! { bool = |_search| false;
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
         serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
@@ -153,8 +185,20 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
         Ok(Self { is_flat: len.is_none(), ..self })
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(mut self, value: &T) -> IsNil {
-        let is_nil = self.part(self.field, value)?;
+    fn serialize_none(self) -> IsNil {
+        (self.visit)(Form::None(self.somes), self.field);
+        Ok(true)
+    }
+
+    fn serialize_unit(self) -> IsNil {
+        (self.visit)(Form::Unit(self.somes), self.field);
+        Ok(true)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> IsNil {
+        (self.visit)(Form::Some(self.somes), self.field);
+        let somes = self.somes.saturating_add(1);
+        let is_nil = value.serialize(Search { field: self.field, somes, is_flat: false, visit: &mut *self.visit })?;
         if is_nil {
             (self.visit)(Form::SomeNil, self.field);
         }
@@ -165,8 +209,8 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
         value.serialize(self)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, _: Name, value: &T) -> IsNil {
-        value.serialize(self).map(|_| false)
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(mut self, _: Name, _: u32, _: Name, value: &T) -> IsNil {
+        self.part(self.field, value).map(|_| false)
     }
 
     /// The default would format the value.
@@ -246,7 +290,7 @@ structs! { SerializeStruct SerializeStructVariant }
 
 #[cfg(test)]
 mod tests {
-    use serde::{Deserialize, Serialize};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::super::to_bytes;
     use super::check;
@@ -269,6 +313,58 @@ mod tests {
 
     fn three() -> Option<u8> {
         Some(3)
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Patch {
+        Present {
+            #[serde(deserialize_with = "present")]
+            mail: Option<Option<u8>>,
+            #[serde(deserialize_with = "unless_zero")]
+            age: Option<u8>,
+        },
+        Double(#[serde(serialize_with = "double_option", deserialize_with = "present")] Option<Option<u8>>),
+        Flat {
+            #[serde(flatten)]
+            inner: Inner,
+        },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Inner {
+        #[serde(deserialize_with = "present")]
+        mail: Option<Option<u8>>,
+    }
+
+    fn present<'de, D: Deserializer<'de>>(decoder: D) -> Result<Option<Option<u8>>, D::Error> {
+        Option::deserialize(decoder).map(Some)
+    }
+
+    fn unless_zero<'de, D: Deserializer<'de>>(decoder: D) -> Result<Option<u8>, D::Error> {
+        Option::deserialize(decoder).map(|age| age.filter(|age| *age != 0))
+    }
+
+    fn double_option<S: Serializer>(value: &Option<Option<u8>>, out: S) -> Result<S::Ok, S::Error> {
+        match value {
+            Some(inner) => inner.serialize(out),
+            None => out.serialize_unit(),
+        }
+    }
+
+    #[test]
+    fn a_none_must_not_be_decoded_as_some_but_the_opposite_is_a_conversion() {
+        for mail in [None, Some(None), Some(Some(0))] {
+            for patch in [
+                Patch::Present { mail, age: None },
+                Patch::Present { mail, age: Some(0) },
+                Patch::Double(mail),
+                Patch::Flat { inner: Inner { mail } },
+            ] {
+                let refusal = check(&patch, &to_bytes(&patch).expect("encoded")).err();
+                let is_some = refusal.map(|why| why.to_string().contains("would be decoded as `Some`"));
+                assert_eq!(is_some, mail.is_none().then_some(true));
+            }
+        }
     }
 
     #[test]

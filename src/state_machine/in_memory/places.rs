@@ -9,28 +9,61 @@ use serde::ser::{self, Error as _};
 use serde::{Deserialize, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::fingerprint::is_constant;
 use super::to_bytes;
 
+const NIL: u8 = 0xc0;
+
 /// An entry of a map whose key is a string.
-pub(super) struct Field<'a, 'p> {
-    /// The names around the field, and its own.
-    pub(super) path: &'p [&'a str],
+pub(super) struct Field<'a> {
+    pub(super) name: &'a str,
     pub(super) place: u64,
+    /// As the place, but the same for all items of an array.
+    pub(super) keys: u64,
     /// The input from the start of the field's value on.
     pub(super) from_value: &'a [u8],
 }
 
-/// Visits the fields of an encoded value, outer ones first.
-pub(super) fn each_field<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(Field<'a, '_>)) {
-    visit_fields(&mut bytes, 0, &mut Vec::new(), &mut visit);
+impl Field<'_> {
+    pub(super) fn is_nil(&self) -> bool {
+        self.from_value.first() == Some(&NIL)
+    }
 }
 
-/// Visits the fields in the first value of `rest`, and moves `rest` behind that value.
-fn visit_fields<'a>(
+/// What a walk over an encoded value comes to.
+enum Part {
+    /// The start of the last field of the path.
+    Field,
+    Leaf(u64),
+}
+
+/// Visits the fields of an encoded value, outer ones first. `visit` gets a field, and the path that ends with it.
+pub(super) fn each_field<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(&Field<'a>, &[Field<'a>])) {
+    visit_parts(&mut bytes, 0, 0, &mut Vec::new(), &mut |path, part| {
+        if let (Part::Field, Some(field)) = (part, path.last()) {
+            visit(field, path);
+        }
+    });
+}
+
+/// Visits the scalars and empty collections of an encoded value. `visit` gets a hash of one and of the keys that lead
+/// to it, and the fields around it. The hash leaves out the positions, since a hash set changes its order.
+pub(super) fn each_leaf<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(u64, &[Field<'a>])) {
+    visit_parts(&mut bytes, 0, 0, &mut Vec::new(), &mut |path, part| {
+        if let Part::Leaf(hash) = part {
+            visit(hash, path);
+        }
+    });
+}
+
+/// Visits the parts of the first value of `rest`, and moves `rest` behind that value. `keys` is its place without the
+/// positions.
+fn visit_parts<'a>(
     rest: &mut &'a [u8],
     place: u64,
-    path: &mut Vec<&'a str>,
-    visit: &mut dyn FnMut(Field<'a, '_>),
+    keys: u64,
+    path: &mut Vec<Field<'a>>,
+    visit: &mut dyn FnMut(&[Field<'a>], Part),
 ) -> Option<()> {
     let (&marker, body) = rest.split_first()?;
     // The markers of maps and arrays, which are followed by a length of 0, 2 or 4 bytes.
@@ -38,37 +71,53 @@ fn visit_fields<'a>(
         0x80..=0x9f => (&[marker & 0x0f][..], body),
         0xdc | 0xde => body.split_at_checked(2)?,
         0xdd | 0xdf => body.split_at_checked(4)?,
-        _ => return skip_value(rest),
+        _ => return take_value(rest).map(|scalar| visit(path, Part::Leaf(of_scalar(scalar, keys)))),
     };
     let length = length.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
     let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
 
     *rest = items;
+    if length == 0 {
+        visit(path, Part::Leaf(keys));
+    }
     for position in 0..length {
         if is_array {
-            visit_fields(rest, at_position(place, position), path, visit)?;
+            visit_parts(rest, at_position(place, position), at_position(keys, 0), path, visit)?;
             continue;
         }
 
-        let from_key = *rest;
-        skip_value(rest)?;
-        let key = &from_key[..from_key.len() - rest.len()];
+        let key = take_value(rest)?;
         let place = xxh3_64_with_seed(key, place);
-
+        let keys = xxh3_64_with_seed(key, keys);
         let outer = path.len();
         if let Ok(name) = rmp_serde::from_slice(key) {
-            path.push(name);
-            let from_value = *rest;
-            visit(Field { path, place, from_value });
+            path.push(Field { name, place, keys, from_value: rest });
+            visit(path, Part::Field);
         }
-        visit_fields(rest, place, path, visit)?;
+        visit_parts(rest, place, keys, path, visit)?;
         path.truncate(outer);
     }
     Some(())
 }
 
-pub(super) fn skip_value(rest: &mut &[u8]) -> Option<()> {
-    IgnoredAny::deserialize(&mut Deserializer::new(rest)).ok().map(drop)
+/// Clients write the same number in various widths.
+fn of_scalar(scalar: &[u8], seed: u64) -> u64 {
+    match rmp_serde::from_slice::<f64>(scalar) {
+        Ok(number) => xxh3_64_with_seed(&number.to_le_bytes(), seed),
+        Err(_) => xxh3_64_with_seed(scalar, seed),
+    }
+}
+
+/// Splits off the first value of `rest`.
+pub(super) fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let from_value = *rest;
+    // The decoder allocates, so the most frequent values do without it: those of one byte, and short texts.
+    match *rest.first()? {
+        0x00..=0x7f | NIL | 0xc2 | 0xc3 => *rest = &rest[1..],
+        marker @ 0xa0..=0xbf => *rest = rest.get(1 + usize::from(marker & 0x1f)..)?,
+        _ => _ = IgnoredAny::deserialize(&mut Deserializer::new(&mut *rest)).ok()?,
+    }
+    Some(&from_value[..from_value.len() - rest.len()])
 }
 
 fn at_position(place: u64, position: u32) -> u64 {
@@ -80,33 +129,50 @@ fn at_key(place: u64, key: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
     Ok(xxh3_64_with_seed(&key, place))
 }
 
-/// The places of the fields that `skip_serializing_if` leaves out of a value's encoding.
-pub(super) fn skipped_fields(value: &impl Serialize) -> Option<HashSet<u64>> {
-    let mut skipped = HashSet::new();
-    value.serialize(Search::at(0, &mut skipped)).ok()?;
-    Some(skipped)
+/// The places of fields that only a value's type can point out.
+#[derive(Default)]
+pub(super) struct Declared {
+    /// `skip_serializing_if` leaves them out of the encoding.
+    pub(super) skipped: HashSet<u64>,
+    pub(super) tags: HashSet<u64>,
 }
 
-/// A serializer that only notes skipped fields, at and below one place.
+impl Declared {
+    /// If `Serialize` fails, the result has the fields up to there.
+    pub(super) fn by(value: &impl Serialize) -> Self {
+        let mut declared = Self::default();
+        let _ = value.serialize(Search::at(0, &mut declared));
+        declared
+    }
+}
+
+/// A serializer that only notes skipped fields and tags, at and below one place.
 struct Search<'a> {
     place: u64,
     /// The position of the next item of an array.
     position: u32,
     /// The place of the next value of a map.
     after_key: u64,
-    skipped: &'a mut HashSet<u64>,
+    declared: &'a mut Declared,
 }
 
 type Searched = Result<(), Error>;
 
 impl<'a> Search<'a> {
-    fn at(place: u64, skipped: &'a mut HashSet<u64>) -> Self {
-        Self { place, position: 0, after_key: 0, skipped }
+    fn at(place: u64, declared: &'a mut Declared) -> Self {
+        Self { place, position: 0, after_key: 0, declared }
+    }
+
+    fn field<T: Serialize + ?Sized>(&mut self, place: u64, value: &T) -> Searched {
+        if is_constant::<T>() {
+            self.declared.tags.insert(place);
+        }
+        value.serialize(Search::at(place, self.declared))
     }
 
     /// A variant with content is a map with a single key.
     fn within(self, variant: &str) -> Result<Self, Error> {
-        Ok(Self::at(at_key(self.place, variant)?, self.skipped))
+        Ok(Self::at(at_key(self.place, variant)?, self.declared))
     }
 }
 
@@ -174,7 +240,7 @@ macro_rules! arrays {
             fn $method<T: Serialize + ?Sized>(&mut self, item: &T) -> Searched {
                 let place = at_position(self.place, self.position);
                 self.position += 1;
-                item.serialize(Search::at(place, self.skipped))
+                item.serialize(Search::at(place, self.declared))
             }
 
             fn end(self) -> Searched {
@@ -196,11 +262,11 @@ macro_rules! structs {
             type Error = Error;
 
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Searched {
-                value.serialize(Search::at(at_key(self.place, name)?, self.skipped))
+                self.field(at_key(self.place, name)?, value)
             }
 
             fn skip_field(&mut self, name: Name) -> Searched {
-                self.skipped.insert(at_key(self.place, name)?);
+                self.declared.skipped.insert(at_key(self.place, name)?);
                 Ok(())
             }
 
@@ -223,7 +289,7 @@ impl ser::SerializeMap for Search<'_> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Searched {
-        value.serialize(Search::at(self.after_key, self.skipped))
+        self.field(self.after_key, value)
     }
 
     fn end(self) -> Searched {

@@ -30,8 +30,16 @@ pub(crate) struct Rules {
 /// What becomes of the fields of a request that its type does not read.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum UnknownFields {
+    /// Nothing is checked.
     #[default]
     Ignored,
+    /// The service drops them, but a field that the type writes must still keep its value.
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
+    Allowed,
+    /// The types of a newer client write their new fields too. In a command they are allowed, since its version says
+    /// that they may be dropped. A query has no version, so there they must be nil.
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
+    OfNewerProgram,
     /// They are the mistake of a client.
     #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
     Refused,
@@ -60,20 +68,18 @@ pub(super) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
     read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error))
 }
 
-/// Decodes a query. Its type need not be `Serialize`, so only the fields that a tracker sees ignored are unknown.
-#[cfg(feature = "grpc")]
-pub(crate) fn read_query<Q: DeserializeOwned>(bytes: &[u8]) -> io::Result<Q> {
-    // The path is empty if the type takes any query.
-    read_by_rules(bytes, Tracker::of_query, |_, tracker| {
-        tracker.ignored_paths().find(|path| !path.is_empty()).map(str::to_owned)
-    })
+/// Decodes a command that its type has written, or that a leader has decoded. Its lengths are true, so one pass will do
+/// unless it has the markers for too deep a nesting.
+#[inline]
+pub(super) fn read_own<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
+    if may_be_too_deep(bytes) { read_request(bytes) } else { read(bytes, COMMAND_DEPTH) }
 }
 
-/// Decodes a request by the present [`Rules`]. `first_unknown` returns the path of an unknown field.
+/// Decodes a request by the present [`Rules`]. If it has ignored or buffered values, `objection` may say why it is
+/// refused.
 pub(super) fn read_by_rules<V: DeserializeOwned>(
     bytes: &[u8],
-    new_tracker: impl FnOnce() -> Tracker,
-    first_unknown: impl FnOnce(&V, &Tracker) -> Option<String>,
+    objection: impl FnOnce(&V, Tracker, UnknownFields) -> Option<String>,
 ) -> io::Result<V> {
     let Some(rules) = RULES.take() else {
         return read_request(bytes);
@@ -87,23 +93,19 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
     if rules.is_from_json {
         check_json_rules::<V>(bytes)?;
     }
+    if rules.unknown_fields == UnknownFields::Ignored {
+        return read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error));
+    }
 
-    let cure = match rules.unknown_fields {
-        UnknownFields::Ignored => return read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error)),
-        UnknownFields::Refused => "correct it or leave it out, or let the service call `allow_unknown_fields`",
-        UnknownFields::Lost => "use an ordinary enum in place of `untagged`, or `skip` the field",
-    };
-    let mut tracker = new_tracker();
+    let mut tracker = Tracker::without_names();
     let request = follow(bytes, &mut tracker).map_err(|error| explained::<V>(bytes, error))?;
-
-    let Some(path) = first_unknown(&request, &tracker) else {
+    if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete {
         return Ok(request);
-    };
-    // An earlier variant may have matched without the field, and then both cures would apply the wrong command.
-    let may_be_untagged = tracker.is_incomplete && rules.unknown_fields == UnknownFields::Refused;
-    let or_else = if may_be_untagged { "; but if it belongs to an `untagged` enum, use an ordinary one" } else { "" };
-    let why = format!("unknown field `{}`: {cure}{or_else}", path.escape_debug());
-    Err(io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+    match objection(&request, tracker, rules.unknown_fields) {
+        Some(why) => Err(io::Error::new(io::ErrorKind::InvalidData, why)),
+        None => Ok(request),
+    }
 }
 
 /// The decoder counts the levels of enums only when it skips them. This also proves each length that the request
@@ -163,7 +165,6 @@ pub(super) fn follow<V: DeserializeOwned>(bytes: &[u8], tracker: &mut Tracker) -
     })
 }
 
-#[cfg(feature = "grpc")]
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -172,6 +173,7 @@ mod tests {
     use serde_json::json;
 
     use super::super::to_bytes;
+    use super::super::unknown_fields::read_command;
     use super::*;
 
     #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -224,7 +226,8 @@ mod tests {
 
     fn decode(sent: &impl Serialize, is_from_json: bool) -> Result<Command, String> {
         let bytes = to_bytes(sent).expect("encoded");
-        with_rules(Rules { is_from_json, ..Rules::default() }, || read_query(&bytes)).map_err(|error| error.to_string())
+        with_rules(Rules { is_from_json, ..Rules::default() }, || read_command(&bytes))
+            .map_err(|error| error.to_string())
     }
 
     fn assert_only_json_refuses(sent: &impl Serialize, cause: &str) {
@@ -279,14 +282,14 @@ mod tests {
             Leaf(u8),
             List(Vec<Tree>),
         }
-        #[derive(Deserialize)]
-        struct Plain(#[allow(dead_code, reason = "it is only decoded")] Vec<Plain>);
+        #[derive(Serialize, Deserialize)]
+        struct Plain(Vec<Plain>);
 
         let nested = |depth, width| {
             let wide = json!(vec![[0; 0]; width]);
             to_bytes(&(0..depth).fold(wide, |inner, _| json!([inner]))).expect("encoded")
         };
-        let as_tree = |bytes: &[u8]| with_rules(Rules::default(), || read_query::<Tree>(bytes)).map(drop);
+        let as_tree = |bytes: &[u8]| with_rules(Rules::default(), || read_command::<Tree>(bytes)).map(drop);
 
         let deep_and_wide = nested(50, 4_000);
         let why = as_tree(&deep_and_wide).expect_err("refused").to_string();
@@ -294,9 +297,9 @@ mod tests {
 
         as_tree(&nested(100, 1_000)).expect("it is small");
         as_tree(&nested(6, 30_000)).expect("it is flat");
-        read_query::<Tree>(&deep_and_wide).expect("an entry of the log is always decoded");
-        with_rules(Rules::default(), || read_query::<Plain>(&deep_and_wide)).expect("this type has no buffer");
-        with_rules(Rules::default(), || read_query::<serde_json::Value>(&deep_and_wide)).expect("nor has this one");
+        read_command::<Tree>(&deep_and_wide).expect("an entry of the log is always decoded");
+        with_rules(Rules::default(), || read_command::<Plain>(&deep_and_wide)).expect("this type has no buffer");
+        with_rules(Rules::default(), || read_command::<serde_json::Value>(&deep_and_wide)).expect("nor has this one");
     }
 
     #[test]

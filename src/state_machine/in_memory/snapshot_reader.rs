@@ -5,20 +5,20 @@
 //! streamed first. After a failure in its head, which is kept, the rest is appended and decoding begins again. After a
 //! later failure the caller has to supply the snapshot again: see [`with_second_pass`].
 //!
-//! The same happens if a value seems to be lost in serde's buffer, since only further decodings can tell.
+//! The same happens if a value seems to be lost in serde's buffer, since only further decodings can tell, and if
+//! the type does not take a [mark](super::nil_marks) as it is.
 
 use std::fmt::Display;
 use std::io::{self, BufReader, Read};
 use std::marker::PhantomData;
 
 use rmp_serde::Deserializer;
-use rmp_serde::config::SerializerConfig;
-use rmp_serde::decode::ReadSlice;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
-use super::losses::{prober, refusal};
+use super::losses::{self, prober, refusal};
+use super::nil_marks::{self, Marks};
 use super::stored_fields::{Counted, StoredFields};
 use super::{STATE_DEPTH, Unreadable, read_with};
 
@@ -67,7 +67,14 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
         // The limit only counts what is read behind the head.
         let mut rest = from.take(u64::MAX);
         let stream = BufReader::new(bytes.as_slice().chain(&mut rest));
-        let (kind, mut why) = match decode::<T>(Deserializer::new(stream)) {
+        let streamed = decode(|tracker| {
+            let seed = tracker.follow(PhantomData::<T>);
+            if nil_marks::is_marked(&bytes) {
+                return nil_marks::read_stream(seed, stream);
+            }
+            read_with(seed, Deserializer::new(stream).with_human_readable(), STATE_DEPTH)
+        });
+        let (kind, mut why) = match streamed {
             Ok((state, stored)) => {
                 let mut needs_probe = false;
                 let lost = stored.losses(&state, counted, &mut |_| {
@@ -89,9 +96,23 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     }
 
     from.read_to_end(&mut bytes).map_err(unread)?;
-    let (state, stored) = decode::<T>(Deserializer::from_read_ref(&bytes))?;
-    let lost = stored.losses(&state, counted, &mut prober(&bytes, &state));
+    let mut marks = Marks::Exact;
+    let mut decoded = decode(|tracker| read_whole::<T>(&bytes, marks, tracker));
+    if decoded.is_err() && nil_marks::is_marked(&bytes) {
+        marks = Marks::WithoutOuterSome;
+        decoded = decode(|tracker| read_whole(&bytes, marks, tracker)).or(decoded);
+    }
+
+    let (state, stored) = decoded?;
+    let lost = stored.losses(&state, counted, &mut prober(&state, |tracker| read_whole(&bytes, marks, tracker)));
     unless_lost(state, lost)
+}
+
+fn read_whole<T: DeserializeOwned>(bytes: &[u8], marks: Marks, tracker: &mut Tracker) -> io::Result<T> {
+    if nil_marks::is_marked(bytes) {
+        return nil_marks::read_slice(tracker.follow(PhantomData::<T>), bytes, marks);
+    }
+    losses::decode(bytes, tracker)
 }
 
 /// Whether the same bytes might decode from a slice. `untagged` and a type's own errors hide what it has asked for, so
@@ -102,12 +123,9 @@ fn may_borrow(kind: io::ErrorKind, error: &Unreadable) -> bool {
     kind == io::ErrorKind::InvalidData && !has_other_cause
 }
 
-fn decode<'de, T: DeserializeOwned>(
-    deserializer: Deserializer<impl ReadSlice<'de>, impl SerializerConfig>,
-) -> Decoded<(T, StoredFields)> {
+fn decode<T>(read: impl FnOnce(&mut Tracker) -> io::Result<T>) -> Decoded<(T, StoredFields)> {
     let mut tracker = Tracker::with_fields(StoredFields::new());
-    let deserializer = deserializer.with_human_readable();
-    match read_with(tracker.follow(PhantomData::<T>), deserializer, STATE_DEPTH) {
+    match read(&mut tracker) {
         Ok(state) => Ok((state, tracker.stored)),
         Err(error) => {
             let why = error.to_string();

@@ -9,7 +9,11 @@ use serde_json::{Value, json};
 use super::*;
 
 fn hash(value: impl Serialize) -> u64 {
-    fingerprint::of(&value, &mut |_| true).expect("hashed").hash
+    fingerprint::exact(&value).expect("hashed")
+}
+
+fn hash_for_peers(value: impl Serialize) -> u64 {
+    fingerprint::of(&value, Detail::Stored, &mut |_| true).expect("hashed").hash
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -116,8 +120,55 @@ fn different_values_have_different_fingerprints() {
     ];
 
     assert_eq!(BTreeSet::from(all).len(), all.len(), "{all:?}");
+    assert_ne!(hash(Some(7)), hash(7));
+}
+
+#[test]
+fn peers_do_not_differ_by_what_is_not_stored() {
+    #[derive(Serialize)]
+    enum Changed {
+        One { name: Option<Box<str>> },
+        Pair((Option<u64>, Option<i8>)),
+    }
+    #[derive(Default, Serialize)]
+    struct Extended {
+        #[serde(flatten)]
+        user: User,
+        #[serde(flatten)]
+        more: BTreeMap<String, u8>,
+        #[serde(flatten)]
+        plain: Option<Plain>,
+        version: u16,
+        tags: Vec<u8>,
+    }
+
+    let user = || User { name: "ann".into(), phone: None };
+    assert_eq!(hash_for_peers(vec![0_u64, 7]), hash_for_peers(vec![Some(0_u64), Some(7)]));
+    assert_eq!(hash_for_peers(Plain::One(user())), hash_for_peers(Changed::One { name: Some("ann".into()) }));
+    assert_eq!(hash_for_peers(Plain::Pair(0, 1)), hash_for_peers(Changed::Pair((Some(0), Some(1)))));
+    let extended = || Extended { user: user(), ..Extended::default() };
+    for same in [hash_for_peers(Flat { user: user() }), hash_for_peers(extended())] {
+        assert_eq!(same, hash_for_peers(user()));
+    }
+
+    let all = [
+        hash_for_peers(extended()),
+        hash_for_peers(Extended { version: 1, ..extended() }),
+        hash_for_peers(Extended { tags: vec![0], ..extended() }),
+        hash_for_peers(Extended { more: [("a".into(), 0)].into(), ..extended() }),
+        hash_for_peers(Extended { plain: Some(Plain::Ann), ..extended() }),
+        hash_for_peers(Extended { plain: Some(Plain::Bob), ..extended() }),
+        hash_for_peers(json!({})),
+        hash_for_peers(json!({"a": null})),
+        hash_for_peers(BTreeMap::from([("b", 0)])),
+        hash_for_peers((1, 2)),
+        hash_for_peers((2, 1)),
+        hash_for_peers(Plain::One(User::default())),
+        hash_for_peers(Plain::Named { age: 0 }),
+    ];
+    assert_eq!(BTreeSet::from(all).len(), all.len(), "{all:?}");
     // Peers of other releases compare it.
-    assert_eq!(hash(all), 14_695_480_515_272_558_289);
+    assert_eq!(hash_for_peers(all), 4_906_652_587_230_191_456);
 }
 
 #[test]
@@ -129,9 +180,10 @@ fn a_restore_refuses_ignored_fields_that_held_values() {
         ("mobile", empty, false),
         ("tel", json!("123"), false),
     ] {
-        let user = json!({"name": "ann", field: value});
+        let phone = if field == "tel" { "fax" } else { "phone" };
+        let user = json!({"name": "ann", field: value, phone: null});
         let other = json!({"name": "bob", field: null});
-        let tagged = json!({"kind": "One", "name": "ann", field: value});
+        let tagged = json!({"kind": "One", "name": "ann", field: value, phone: null});
         for (found, path) in [
             (restore("users", BTreeMap::from([((1, 2), &user), ((3, 4), &other)])), "users.mobile"),
             (restore("plain", json!(["Ann", {"One": user}])), "plain.One.mobile"),
@@ -143,7 +195,6 @@ fn a_restore_refuses_ignored_fields_that_held_values() {
         }
     }
 
-    assert_eq!(restore("sum", 0_u128).expect("restored"), "");
     assert_eq!(restore("sum", 1_u128).expect("restored"), "sum");
     assert_eq!(restore("old", json!({"a": 1, "b": 0})).expect("restored"), "old");
     assert_eq!(restore("balances", BTreeMap::from([(7, 0)])).expect("restored"), "balances");

@@ -241,7 +241,7 @@ fn a_newer_program_may_add_fields_but_not_rename_them() {
         assert_in_each_form!(lost_from::<Optional>(2, => stored.clone()), "");
         assert_in_each_form!(lost_in_replay::<Optional>(=> stored), "");
     }
-    assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "", "fax": ""})), "phone");
+    assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "", "fax": null})), "phone");
 
     // Another struct lacks the field.
     let apart = json!({"a": [added], "b": [{"name": "bob"}]});
@@ -260,7 +260,10 @@ fn a_replay_stops_only_at_a_renamed_field_with_a_value() {
         (json!({"name": "ann", "email": "", "phone": 0}), "phone"),
         (json!({"name": "ann", "email": "", "phone": {"home": [1]}}), "phone"),
         (json!({"name": "ann", "email": "", "phone": null}), ""),
-        (json!({"name": "ann", "email": "", "urgent": false}), ""),
+        (json!({"name": "ann", "email": "", "phone": false}), "phone"),
+        (json!({"name": "ann", "email": "", "phone": {"home": null}}), "phone"),
+        (json!({"name": "ann", "email": "", "tel": null, "urgent": false}), ""),
+        (json!({"name": "ann", "tel": null, "retries": 0}), ""),
         (json!({"name": "ann", "email": "", "tel": null, "limit": 10, "retries": 0}), ""),
         (json!({"name": "ann", "mail": "a", "tel": null, "limit": 10}), ""),
         (json!({"name": "ann"}), ""),
@@ -323,4 +326,151 @@ fn a_replay_stops_at_a_rename_in_one_variant_although_another_writes_the_name() 
 
     let stored = json!([{"op": "Set", "value": 1}, {"op": "Add", "value": 5}]);
     assert_eq!(lost_in_replay::<Vec<Op>>(&stored), "value");
+}
+
+macro_rules! stored {
+    ($($item:item)*) => { $(#[derive(Clone, Serialize, Deserialize)] $item)* };
+}
+
+fn blanks() -> [Value; 7] {
+    [json!(0), json!(0.0), json!(false), json!(""), json!([0]), json!([null]), json!({"eve": null})]
+}
+
+#[test]
+fn a_zero_false_or_key_is_lost_if_its_struct_gains_a_field() {
+    stored! {
+        struct Limit { id: u8, limit: Option<u8> }
+        struct Active { id: u8, #[serde(default = "yes")] active: bool }
+        struct Blocked { id: u8, #[serde(default)] blocked: BTreeMap<String, u8> }
+        struct Bare { id: u8 }
+        struct Obsolete { id: u8, #[serde(skip_serializing, rename = "old")] _old: Value, limit: Option<u8> }
+        struct Aliased { id: u8, #[serde(alias = "old")] new: Value, limit: Option<u8> }
+    }
+    fn yes() -> bool {
+        true
+    }
+
+    for blank in blanks().into_iter().chain([json!([])]) {
+        let stored = json!({"id": 1, "old": blank});
+        assert_in_each_form!(lost::<Limit>(=> stored.clone()), "old");
+        assert_in_each_form!(lost::<Active>(=> stored.clone()), "old");
+        assert_in_each_form!(lost_from::<Limit>(2, => stored.clone()), "old");
+        assert_in_each_form!(lost_in_replay::<Active>(=> stored.clone()), "old");
+
+        assert_in_each_form!(lost::<Bare>(=> stored.clone()), "");
+        assert_in_each_form!(lost::<Obsolete>(=> stored.clone()), "");
+        assert_in_each_form!(lost::<Aliased>(=> stored.clone()), "");
+        // The struct that gains a field is another one.
+        assert_eq!(lost::<BTreeMap<String, Flat<Bare>>>(&json!({"a": stored, "b": {"id": 2}})), "");
+    }
+
+    assert_in_each_form!(lost::<Blocked>(=> json!({"id": 1, "old": {"eve": 0}})), "old");
+    assert_in_each_form!(lost::<Blocked>(=> json!({"id": 1, "old": {}})), "");
+    assert_in_each_form!(lost::<Limit>(=> json!({"id": 1, "old": null})), "");
+    let wide = BTreeMap::from([("id", 1_u128), ("old", 0)]);
+    stored! { struct Wide { id: u128, sum: Option<u128> } }
+    assert_eq!(lost::<Wide>(&wide), "old");
+}
+
+#[test]
+fn a_field_that_is_left_out_everywhere_counts_as_gained_only_if_it_would_keep_the_zero() {
+    stored! {
+        struct Sparse {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            limit: Option<u8>,
+            #[serde(default, skip_serializing_if = "String::is_empty")]
+            note: String,
+        }
+    }
+
+    for (old, expected) in [(json!(0), "old"), (json!(""), ""), (json!(false), ""), (json!([]), "")] {
+        let stored = json!({"old": old});
+        assert_eq!(lost::<Sparse>(&stored), expected, "{stored}");
+        assert_eq!(lost_from::<Sparse>(2, &stored), "", "{stored}");
+        assert_eq!(lost::<Tagged<Sparse>>(&tagged(stored)), expected);
+    }
+}
+
+#[test]
+fn a_variant_that_is_read_as_other_is_lost() {
+    stored! {
+        #[derive(PartialEq, Eq, PartialOrd, Ord)]
+        enum Plan { #[serde(alias = "Trial")] Free, #[serde(other)] Unknown }
+        #[serde(tag = "type")]
+        enum Internal { #[serde(alias = "Trial")] Free, #[serde(other)] Unknown }
+        #[serde(tag = "type", content = "content")]
+        enum Adjacent { #[serde(alias = "Trial")] Free, #[serde(other)] Unknown }
+        struct Holder<T> { plans: Vec<T> }
+        struct Obsolete { #[serde(skip_serializing, rename = "plans")] _plans: Vec<Internal> }
+    }
+    fn verdicts<T: Stored>(stored: Value) -> [bool; 7] {
+        let stored = json!({"plans": stored});
+        [
+            lost::<Holder<T>>(&stored),
+            lost::<Flat<Holder<T>>>(&stored),
+            lost::<Tagged<Holder<T>>>(&tagged(stored.clone())),
+            lost_from::<Holder<T>>(2, &stored),
+            lost_from::<Flat<Holder<T>>>(2, &stored),
+            lost_in_replay::<Holder<T>>(&stored),
+            lost_in_replay::<Flat<Holder<T>>>(&stored),
+        ]
+        .map(|lost| lost.starts_with("plans"))
+    }
+
+    for (name, is_lost) in [("Suspended", true), ("Trial", false), ("Unknown", false)] {
+        assert_eq!(verdicts::<Plan>(json!(["Free", name])), [is_lost; 7], "{name}");
+        let tags = json!([{"type": "Free"}, {"type": name}]);
+        assert_eq!(verdicts::<Internal>(tags.clone()), [is_lost; 7], "{name}");
+        assert_eq!(verdicts::<Adjacent>(tags.clone()), [is_lost; 7], "{name}");
+        assert_eq!(lost::<Obsolete>(&json!({"plans": tags})), "");
+        assert_eq!(lost::<BTreeMap<Plan, u8>>(&json!({name: 1})), if is_lost { name } else { "" });
+    }
+}
+
+#[test]
+fn a_conversion_with_a_fallback_is_no_removed_variant() {
+    stored! { struct Contact { #[serde(deserialize_with = "valid")] mail: String } }
+    fn valid<'de, D: serde::Deserializer<'de>>(decoder: D) -> Result<String, D::Error> {
+        String::deserialize(decoder).map(|mail| if mail.contains('@') { mail } else { String::new() })
+    }
+
+    assert_in_each_form!(lost::<Contact>(=> json!({"mail": "none"})), "");
+    assert_in_each_form!(lost_in_replay::<Contact>(=> json!({"mail": "none"})), "");
+}
+
+#[test]
+fn a_field_that_one_variant_has_lost_can_be_kept_as_obsolete() {
+    stored! {
+        #[serde(tag = "type")]
+        enum Removed { Mail {}, Call { retries: u64 } }
+        #[serde(tag = "type")]
+        enum Kept {
+            Mail { #[serde(default, skip_serializing, rename = "retries")] _retries: u64 },
+            Call { retries: u64 },
+        }
+    }
+
+    let stored = json!([{"type": "Mail", "retries": 3}, {"type": "Call", "retries": 5}]);
+    assert_eq!(lost::<Vec<Removed>>(&stored), "retries");
+    assert_eq!(lost::<Vec<Kept>>(&stored), "");
+}
+
+#[test]
+fn the_checks_see_below_the_enum_keys_of_a_map_in_one_pass() {
+    stored! {
+        #[derive(PartialEq, Eq, PartialOrd, Ord)]
+        enum Key { Theme, Page(u8) }
+    }
+
+    let small = BTreeMap::from([(Key::Theme, json!("dark")), (Key::Page(1), json!({"a": [0, 1]}))]);
+    let bytes = to_bytes(&(small, "a".repeat(2 << 20))).expect("encoded");
+    InMemory::new(Any::<(BTreeMap<Key, Value>, String)>(None)).restore(&mut &*bytes).expect("restored");
+
+    for phone in [json!("1"), json!(0)] {
+        let stored = json!({"Theme": {"name": "ann", "email": "", "phone": phone}});
+        assert_eq!(lost::<BTreeMap<Key, User>>(&stored), "phone");
+        assert_eq!(lost_from::<BTreeMap<Key, User>>(2, &stored), "phone");
+        assert_eq!(lost_in_replay::<BTreeMap<Key, User>>(&stored), "phone");
+    }
+    assert_eq!(lost::<BTreeMap<Key, Order>>(&json!({"Theme": {"type": "Order", "amount": 1}})), "");
 }
