@@ -23,7 +23,7 @@ impl RaftCore {
     /// Whether the voter that a requested transfer would go to has yet to apply what only a snapshot holds.
     pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: Option<NodeId>) -> bool {
         let target = self.best_voter(now, |node, _| to.is_none_or(|to| to == node));
-        let start = self.log_start().index;
+        let start = self.replication_start();
         self.is_leader()
             && target.is_some_and(|(_, peer)| peer.state == Some(ReplicaState::Member) && peer.applied_index() < start)
     }

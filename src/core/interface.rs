@@ -235,6 +235,8 @@ pub enum SnapshotInput {
     /// The newest durable snapshot of this replica, which can be sent to peers. `None` also ends the transfers of the
     /// previous one.
     Stored(Option<SnapshotMark>),
+    /// A store on disk was synced, which counts as a snapshot. It can be sent once its export is `Stored`.
+    StoreSynced,
     /// The log was compacted and begins after this entry.
     Compacted(LogId),
     /// The result of an offer or a chunk.

@@ -353,6 +353,7 @@ impl RaftCore {
         let last = self.log.last().index;
         let term = self.hard.term;
         let commit = self.commit;
+        let start = self.replication_start();
         let Some(peer) = self.peers.get_mut(&member.node) else {
             return;
         };
@@ -368,10 +369,10 @@ impl RaftCore {
             return;
         }
 
-        // Entries that were compacted away can reach the peer only in a snapshot.
+        // Entries up to `start` can reach the peer only in a snapshot.
         let prev_index = peer.prev_index();
         let seq = peer.data_seq;
-        let Some(prev_term) = self.log.term_at(prev_index) else {
+        let Some(prev_term) = self.log.term_at(prev_index).filter(|_| prev_index >= start) else {
             return self.offer_snapshot(now, member.node, out);
         };
 

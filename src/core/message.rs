@@ -247,7 +247,7 @@ pub struct TimeoutNowReply {
     pub accepted: bool,
 }
 
-/// Offers a snapshot to a follower whose next entry was compacted away (Raft paper, section 7).
+/// Offers a snapshot to a follower that is empty, or whose next entry was compacted away (Raft paper, section 7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The leader's term.

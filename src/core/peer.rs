@@ -16,7 +16,7 @@ pub(super) enum Progress {
     },
     /// The logs match up to `next - 1` as far as sent: appends are pipelined.
     Replicate,
-    /// The next entry was compacted away: a snapshot is being sent (section 7).
+    /// The peer is empty, or its next entry was compacted away: a snapshot is being sent (section 7).
     Snapshot {
         /// The snapshot.
         mark: SnapshotMark,

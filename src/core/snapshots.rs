@@ -1,5 +1,5 @@
-//! Snapshots: sent to peers whose next entry was compacted away, and installed in place of a log that is
-//! too far behind (section 7).
+//! Snapshots: sent to empty peers and to those whose next entry was compacted away, and installed in place of a log
+//! that is too far behind (section 7).
 //!
 //! The core decides which peer gets one and whether one may be installed. The driver handles the files and
 //! chunks.
@@ -29,12 +29,19 @@ struct Install {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Snapshots {
     stored: Option<SnapshotMark>,
+    /// The replica has a durable state, even if no snapshot of it can be sent at the moment.
+    has_state: bool,
     install: Option<Install>,
 }
 
 impl Snapshots {
     pub(super) fn new(stored: Option<SnapshotMark>) -> Self {
-        Self { stored, install: None }
+        Self { stored, has_state: stored.is_some(), install: None }
+    }
+
+    fn store(&mut self, mark: SnapshotMark) {
+        self.stored = Some(mark);
+        self.has_state = true;
     }
 
     pub(super) fn is_installing(&self) -> bool {
@@ -52,8 +59,9 @@ impl Peer {
 impl RaftCore {
     pub(super) fn on_snapshot_input(&mut self, input: SnapshotInput, out: &mut Vec<Output>) {
         match input {
-            SnapshotInput::Stored(Some(mark)) => self.snapshots.stored = Some(mark),
+            SnapshotInput::Stored(Some(mark)) => self.snapshots.store(mark),
             SnapshotInput::Stored(None) => self.withdraw_snapshot(),
+            SnapshotInput::StoreSynced => self.snapshots.has_state = true,
             SnapshotInput::Compacted(start) => {
                 self.log.compact(start);
                 self.compact_configurations(start.index);
@@ -71,7 +79,7 @@ impl RaftCore {
 
     // ---- sending ----
 
-    /// A peer needs entries that were compacted away.
+    /// A peer needs entries from before the [replication start](Self::replication_start).
     pub(super) fn offer_snapshot(&mut self, now: Micros, to: NodeId, out: &mut Vec<Output>) {
         let receiving = |peer: &&Peer| peer.snapshot_sent().is_some();
         let transfers = self.peers.values().filter(receiving).count();
@@ -152,9 +160,17 @@ impl RaftCore {
         self.peers.get(&node).filter(|_| leads).and_then(Peer::snapshot_sent)
     }
 
-    /// Whether the next entry for a peer of this leader was compacted away.
+    /// Peers are sent only the entries after this index.
+    ///
+    /// Once there is a snapshot, an empty peer gets that even if the log is whole. No member applies the entries that
+    /// its snapshot covers again, so the program may have lost the ability to.
+    pub(crate) fn replication_start(&self) -> LogIndex {
+        self.log_start().index.max(self.snapshots.has_state.into())
+    }
+
+    /// Whether the next entry for a peer of this leader can reach it only in a snapshot.
     pub(crate) fn needs_snapshot(&self, node: NodeId) -> bool {
-        let behind = |peer: &Peer| peer.prev_index() < self.log_start().index;
+        let behind = |peer: &Peer| peer.prev_index() < self.replication_start();
         self.role == RaftRole::Leader && self.peers.get(&node).is_some_and(behind)
     }
 
@@ -262,7 +278,7 @@ impl RaftCore {
 
         self.digests.forget_own();
         let after = self.install(&install, out);
-        self.snapshots.stored = Some(mark);
+        self.snapshots.store(mark);
         let ack = self.snapshot_ack(mark.id, 0, SnapshotStatus::Installed);
         self.send(install.from.node, ack, Some(after), out);
     }

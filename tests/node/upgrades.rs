@@ -424,10 +424,8 @@ async fn one_snapshot_lets_a_quiet_cluster_drop_its_old_version() {
     let node = new.node(1);
     node.wait_until_leading().await.expect("it leads");
     node.propose(2).await.expect("a sole member has risen by now");
-    let upgrade = node.membership().expect("a member").0;
     node.take_snapshot(TIMEOUT).await.expect("taken");
     newest.restart(1).await;
-    until("compaction", || newest.node(1).status().log_start.index == upgrade).await;
     newest.add().await;
     assert_eq!(newest.assert_converged_by(Vec::clone).await, [1, 20, 2]);
 }

@@ -329,6 +329,45 @@ fn a_peer_that_needs_compacted_entries_gets_a_snapshot_and_then_entries() {
     assert_eq!((next, offers(&one)), (LogId::new(2, 6), vec![2]));
 }
 
+#[test]
+fn beside_a_whole_log_only_an_empty_peer_gets_the_snapshot() {
+    let stored = || SnapshotInput::Stored(Some(mark(2, 2)));
+    // The inputs, whether the empty peer needs a snapshot, and whether one can be offered.
+    for (inputs, needs, is_offered) in [
+        (vec![], false, false),
+        (vec![stored()], true, true),
+        (vec![stored(), SnapshotInput::Stored(None)], true, false),
+        (vec![SnapshotInput::StoreSynced], true, false),
+        (vec![SnapshotInput::StoreSynced, stored()], true, true),
+    ] {
+        let mut one = Script::leading();
+        one.acked(3);
+        let case = format!("{inputs:?}");
+        for input in inputs {
+            one.feed(Input::Snapshot(input));
+        }
+
+        let append = one.last_append_to(2);
+        let empty = AppendAck { status: AppendStatus::Conflict, conflict: LogId::default(), ..matched(2, append, 0) };
+        one.tell(2, Message::AppendAck(empty));
+        one.settle();
+
+        assert_eq!([2, 3].map(|peer| one.core.needs_snapshot(peer)), [needs, false], "{case}");
+        assert_eq!(offers(&one), Vec::from_iter(is_offered.then_some(2)), "{case}");
+        let gets_first_entry = one.appends_to(2).iter().any(|append| append.prev.index == 0);
+        assert_eq!(gets_first_entry, !needs, "{case}");
+    }
+}
+
+#[test]
+fn a_peer_with_the_first_entry_gets_the_tail_behind_a_snapshot() {
+    let mut one = Script::leading();
+    one.acked(3);
+    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(2, 2)))));
+    lacks(&mut one, 2, 1);
+    assert_eq!((one.last_append_to(2).prev, offers(&one)), (LogId::new(1, 1), vec![]));
+}
+
 /// Nodes 3 and 4 have the whole log.
 fn others_have_all(one: &mut Script) {
     for peer in [3, 4] {

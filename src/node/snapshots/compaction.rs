@@ -9,7 +9,6 @@ use super::retention::{Absent, Situation};
 use super::store::Store;
 use crate::core::RaftCore;
 use crate::node::facts::Facts;
-use crate::node::versions::versions_in;
 use crate::snapshot::reserve;
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{LogStorage, Medium};
@@ -49,7 +48,6 @@ impl Snapshots {
             last: log.last().index,
             snapshot_bytes: self.newest_bytes(),
             export_bytes: store.map_or(0, |store| store.export_bytes),
-            upgrade: last_upgrade(facts, snapshot),
             needed: needed_by_peers(core, facts.now, store.is_none() || export.is_some()),
             export,
             absent: store.and_then(|store| absent_members(facts, store)),
@@ -59,7 +57,7 @@ impl Snapshots {
 
         let start = core.log_start().index;
         // Each step updates META.
-        let are_few = wanted < start + self.options.keep_tail_entries / 8 && situation.upgrade <= start;
+        let are_few = wanted < start + self.options.keep_tail_entries / 8;
         if wanted <= start || (are_few && log.stored_bytes(start, wanted) <= STEP_BYTES) {
             return None;
         }
@@ -115,21 +113,4 @@ fn needed_by_peers(core: &RaftCore, now: Micros, has_snapshot: bool) -> Option<L
     }
     let alive = live_peers(core, now).filter(|(node, _)| has_snapshot || !core.needs_snapshot(*node));
     alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index)).min()
-}
-
-/// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction
-/// keeps no tail before it, because a program that has dropped the old version could not join from there.
-fn last_upgrade(facts: &Facts<'_, impl Medium>, covered: LogIndex) -> LogIndex {
-    if facts.context.machine.newest_version == 1 {
-        return 0;
-    }
-    // After a start, the core knows no configuration before that of the snapshot.
-    let known = facts.core.configurations();
-    let mut earlier = facts.log.configurations();
-    earlier.retain(|entry| known.first().is_some_and(|(first, _)| entry.id.index < *first));
-    let earlier = earlier.iter().map(|entry| (entry.id.index, versions_in(&entry.payload)));
-    let all = earlier.chain(known.iter().map(|(index, known)| (*index, known.versions())));
-    let all: Vec<_> = all.filter(|(index, _)| *index <= covered).collect();
-    let rise = all.windows(2).rfind(|pair| pair[0].1.machine < pair[1].1.machine);
-    rise.map_or(0, |pair| pair[1].0)
 }

@@ -66,7 +66,7 @@ impl SnapshotObserver {
 impl Snapshots {
     /// Whether a leader holds an export although all peers can continue from its log.
     pub(crate) fn has_unused_export(&self, core: &RaftCore) -> bool {
-        let start = core.log_start().index;
+        let start = core.replication_start();
         let served = peers(core).all(|(_, peer)| peer.match_index >= start);
         self.backing.store().and_then(Store::exported_after).is_some() && core.is_leader() && served
     }

@@ -396,6 +396,7 @@ impl Snapshots {
             store.durable = Some((last, time_us));
             self.counters.taken += 1;
             facts.context.emit(NodeEvent::SnapshotTaken { last });
+            self.actions.push(Action::Step(SnapshotInput::StoreSynced));
             self.actions.push(Action::Compact);
         }
     }

@@ -25,7 +25,7 @@ const STANDSTILL_TIMEOUTS: Timeouts = Timeouts(64);
 /// A peer answers nothing while it verifies the whole file. It gets the time for that at this rate, in bytes a second.
 const SLOWEST_VERIFY_RATE: u64 = 2 << 20;
 
-/// A live peer whose next entry the log no longer has.
+/// A live peer that is empty, or whose next entry the log no longer has.
 #[derive(Default)]
 pub(super) struct Recipient {
     /// The most bytes of the current export that it has acknowledged. A transfer that starts over does not lower this.

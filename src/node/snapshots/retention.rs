@@ -24,8 +24,6 @@ pub(super) enum Bound {
     StoreSize,
     /// The receivers of an export need the entries after it.
     Export,
-    /// A peer from before an upgrade of the state machine gets the snapshot.
-    Upgrade,
 }
 
 /// An index after which the log may start, with its reason.
@@ -55,8 +53,6 @@ pub(super) struct Situation {
     /// The size of the newest snapshot file, and that of the latest export.
     pub(super) snapshot_bytes: u64,
     pub(super) export_bytes: u64,
-    /// The last upgrade of the state machine that the snapshot covers; 0 if there is none.
-    pub(super) upgrade: LogIndex,
     /// The index after which a live peer of this leader needs entries.
     pub(super) needed: Option<LogIndex>,
     /// The index after which the receivers of the present export need entries.
@@ -100,7 +96,6 @@ impl Retention {
             (within(snapshot, options.keep_tail_bytes), Bound::TailBytes),
         );
         let mut start = earlier(tail, self.for_absent(situation, &within).unwrap_or(covered));
-        start = later(start, (situation.upgrade, Bound::Upgrade));
         if let Some(needed) = situation.needed.filter(|needed| *needed < start.0) {
             start = earlier(start, self.for_live_peer(situation, needed, &within));
         }
@@ -183,12 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_gives_way_to_an_upgrade_and_grows_for_an_export() {
+    fn the_tail_has_two_limits_and_grows_for_an_export() {
         let cases: [(Change, _, _, _); _] = [
             (|_, _| {}, SMALL, 10_000, Bound::TailEntries),
             (|_, _| {}, MIB, 16, Bound::TailBytes),
-            (|_, situation| situation.upgrade = SNAPSHOT - 5, SMALL, 5, Bound::Upgrade),
-            (|_, situation| situation.upgrade = 5, SMALL, 10_000, Bound::TailEntries),
             (|_, situation| situation.export = Some(0), SMALL, SNAPSHOT, Bound::Export),
             (|_, situation| situation.needed = Some(SNAPSHOT - 5), SMALL, 10_000, Bound::TailEntries),
         ];
@@ -201,7 +194,6 @@ mod tests {
         let cases: [(Change, _, _, _); _] = [
             (|_, situation| situation.needed = Some(900_000), SMALL, 100_000, Bound::Peer),
             (|_, _| {}, SMALL, 400_000, Bound::PeerEntries),
-            (|_, situation| situation.upgrade = SNAPSHOT, SMALL, 400_000, Bound::PeerEntries),
             (|_, _| {}, MIB, 80, Bound::LogBytes),
             (|_, situation| situation.snapshot_bytes = 100 * MIB, MIB, 500, Bound::LogBytes),
             (|_, situation| situation.last += 70, MIB, 16, Bound::TailBytes),

@@ -134,7 +134,7 @@ impl Store {
         let free = facts.log.usable_room().map(|room| room.free);
         let is_due = self.recipients.any_ready(now)
             && self.failures.is_due(now, free)
-            && applied >= facts.core.log_start().index
+            && applied >= facts.core.replication_start()
             && facts.skips.are_listed_at(facts.core, applied);
 
         if is_due {
@@ -187,7 +187,7 @@ impl Store {
         let are_many = applied - exporting.after > options.keep_for_peers_entries;
         let outgrown = are_many && exporting.bytes_since > size
             || log.stored_bytes(exporting.after, applied) > options.max_log_bytes(size);
-        let start = core.log_start().index;
+        let start = core.replication_start();
         let all_served = core.is_leader() && peers(core).all(|(_, peer)| peer.match_index >= start);
         let unneeded = !needed && all_served || now > exporting.needed + LINGER;
 

@@ -208,7 +208,7 @@ fn a_follower_needs_a_snapshot_and_has_caught_up() {
     wait(&mut drivers, SECOND);
     drivers.start(away);
     wait(&mut drivers, 2 * SECOND);
-    let needs = "a follower needs a snapshot, since the log no longer has its next entry";
+    let needs = "a follower needs a snapshot, since it is empty or the log no longer has its next entry";
     let texts = [SILENT, HEARD, needs, "a follower has caught up after a snapshot"];
     let expected = texts.map(|text| format!("{text} peer={away} "));
     Lines::take(&logged, CLUSTER).assert_are(leader, &expected);

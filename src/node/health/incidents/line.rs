@@ -104,7 +104,7 @@ impl Record<Line> {
                 log!("this leader hears a peer again", peer = peer, leader = node, silent_ms = silent.map(ms))
             }
             Line::NeedsSnapshot { peer } => log!(
-                "a follower needs a snapshot, since the log no longer has its next entry",
+                "a follower needs a snapshot, since it is empty or the log no longer has its next entry",
                 peer = peer,
                 leader = node
             ),
