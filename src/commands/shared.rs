@@ -117,7 +117,7 @@ impl Program {
             SharedCommand::TransferLeadership(args) => leadership::transfer(args).await,
             SharedCommand::Leave(args) => leadership::leave(args).await,
             SharedCommand::Snapshot(args) => snapshot::run(args).await,
-            SharedCommand::Upgrade(args) => upgrade::run(args).await,
+            SharedCommand::Upgrade(args) => upgrade::run(&host, args).await,
             SharedCommand::Backup(args) => backup::run(&host, args).await,
             SharedCommand::Wal(args) => wal::run(args, knows_router),
             SharedCommand::Recover(args) => recover::run(&host, args).await,

@@ -9,8 +9,9 @@ use crate::proto::member_status::Answer;
 use crate::proto::upgrade_client::UpgradeClient;
 use crate::proto::{FinalizeRequest, MemberStatus, UpgradeStatus};
 use crate::server::failure::Failure;
+use crate::server::program::{Host, upgrade_check};
 
-/// Show or finalise an upgrade.
+/// Check, show or finalise an upgrade.
 ///
 /// A cluster uses the features of a new release once all members run it, and then no node can go back. To keep the way
 /// back open, start the new release with CONVEYOR_RAFT_HOLD_UPGRADES=true, and finalise the upgrade when you trust it.
@@ -22,6 +23,7 @@ pub(crate) struct UpgradeArgs {
 
 #[derive(Debug, Subcommand)]
 enum UpgradeCommand {
+    Check(upgrade_check::CheckArgs),
     /// Show the versions of the cluster, what each member supports, what an upgrade waits for, and the members' advice.
     #[command(after_help = "Example:\n  \
             {program} upgrade status --endpoint https://10.0.0.1:50051 --certs certs")]
@@ -44,8 +46,9 @@ struct Report {
     advice: Vec<String>,
 }
 
-pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
+pub(crate) async fn run(host: &Host, args: UpgradeArgs) -> Result<(), Failure> {
     let (client, finalizes) = match args.command {
+        UpgradeCommand::Check(args) => return upgrade_check::run(host, &args),
         UpgradeCommand::Status(client) => (Client::new(client)?, false),
         UpgradeCommand::Finalize(client) => (Client::new(client)?, true),
     };

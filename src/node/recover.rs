@@ -7,6 +7,7 @@
 //! [`Survivor::read`] locks the old directory and rebuilds its state, without changing anything.
 //! [`Survivor::read_until`] stops at an entry, and so undoes the later ones.
 //! [`Survivor::plan`] describes what recovery would do. [`Survivor::found`] creates the new directory.
+//! [`check_upgrade`] rebuilds the state in the same way beside a running node, to try a new program on its data.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,6 +27,7 @@ mod error;
 mod new_cluster;
 #[cfg(test)]
 mod tests;
+mod upgrade_check;
 
 use std::fmt;
 use std::fs::File;
@@ -50,6 +52,9 @@ pub use error::RecoverError;
 pub use new_cluster::{NewCluster, SavedState, seed};
 #[cfg(feature = "backup")]
 pub(crate) use new_cluster::{aside, parent};
+#[cfg(feature = "server")]
+pub(crate) use upgrade_check::check_upgrade_with;
+pub use upgrade_check::{UpgradeCheck, check_upgrade};
 
 /// The contents of a surviving directory, and the state that a recovery would start with.
 #[derive(Clone, Debug)]
@@ -214,14 +219,8 @@ impl SurvivingDirectory {
         let mut plan = plan(dir, &log.verified, (index, newest.members().cloned().collect()));
         let mut at = (head.last, head.time_us);
         if goes_on {
-            let replayed = log.entries_after(head.last.index, |entry| {
-                if entry.id.index <= until {
-                    return apply(&mut *replica, &newest.skipped, &mut at, &entry);
-                }
-                plan.undone_commands += u64::from(entry.kind == EntryKind::Command);
-                Ok(())
-            });
-            replayed.map_err(|why| replay_failure(&why, at.0.index, range.0))?;
+            let replayed = replay(&log, &mut *replica, &newest.skipped, &mut at, until);
+            plan.undone_commands = replayed.map_err(|why| replay_failure(&why, at.0.index, range.0))?;
         }
 
         plan.snapshot = stored.map(|stored| stored.last);
@@ -281,6 +280,26 @@ fn configuration_at<F: Files>(
 
     let read = Configuration::decode(payload).map_err(|why| RecoverError::State(format!("entry {index}: {why}")))?;
     Ok(Some((index, read)))
+}
+
+/// Applies the entries after `at` up to `until`, and keeps `at` on the last one that was applied, with its log time.
+/// Returns the number of later commands.
+fn replay<F: Files>(
+    log: &OfflineLog<'_, F>,
+    replica: &mut (impl DynReplica + ?Sized),
+    skipped: &[LogIndex],
+    at: &mut (LogId, Micros),
+    until: LogIndex,
+) -> Result<u64, VisitError<ApplyError>> {
+    let mut later_commands = 0;
+    log.entries_after(at.0.index, |entry| {
+        if entry.id.index <= until {
+            return apply(replica, skipped, at, &entry);
+        }
+        later_commands += u64::from(entry.kind == EntryKind::Command);
+        Ok(())
+    })?;
+    Ok(later_commands)
 }
 
 /// `applied` is the last entry that was applied, and `first` the first whose state the directory can give.

@@ -10,7 +10,7 @@ use super::builder::ServerBuilder;
 use super::config::ServeArgs;
 use super::failure::Failure;
 use super::host::Host;
-use super::program::{backup, config_check, process, recover, serve};
+use super::program::{backup, config_check, process, recover, serve, upgrade_check};
 use crate::state_machine::StateMachine;
 
 /// Run a node of this service, or work on its files.
@@ -28,10 +28,18 @@ struct Cli {
 enum Command {
     Serve(ServeArgs),
     Config(config_check::ConfigArgs),
+    /// Try this program on a node's data.
+    #[command(subcommand)]
+    Upgrade(Upgrade),
     /// Verify and restore backup files.
     #[command(subcommand)]
     Backup(Backup),
     Recover(recover::RecoverArgs),
+}
+
+#[derive(Subcommand)]
+enum Upgrade {
+    Check(upgrade_check::CheckArgs),
 }
 
 #[derive(Subcommand)]
@@ -42,9 +50,9 @@ enum Backup {
 
 impl<S: StateMachine> ServerBuilder<S> {
     /// Runs the command that the process's arguments name, and returns the exit code for `main`, as in the
-    /// [module's example](super). The commands are `serve`, `config check`, `backup verify`, `backup restore` and
-    /// `recover`, with the flags and the output of the `conveyor-raft` program. Without arguments it prints its help.
-    /// `all_commands` adds the other commands of that program.
+    /// [module's example](super). The commands are `serve`, `config check`, `upgrade check`, `backup verify`,
+    /// `backup restore` and `recover`, with the flags and the output of the `conveyor-raft` program. Without arguments
+    /// it prints its help. `all_commands` adds the other commands of that program.
     ///
     /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber.
     /// `serve` also raises the limit of open files, has glibc return freed memory, stops on SIGTERM and Ctrl-C, and
@@ -63,7 +71,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # use {conveyor_raft::{RouterStateMachine, server::ServerBuilder}, std::process::ExitCode};
     /// # fn example(builder: ServerBuilder<RouterStateMachine>, report: fn() -> ExitCode) -> ExitCode {
     /// #[derive(clap::Parser)]
-    /// #[command(after_help = "Further commands: serve, config, backup, recover")]
+    /// #[command(after_help = "Further commands: serve, config, upgrade, backup, recover")]
     /// enum Cli {
     ///     Report,
     ///     #[command(external_subcommand)]
@@ -97,6 +105,7 @@ impl Host {
         match command {
             Command::Serve(args) => serve::run(self, args, log.log).await,
             Command::Config(args) => config_check::run(&self, args).await,
+            Command::Upgrade(Upgrade::Check(args)) => upgrade_check::run(&self, &args),
             Command::Backup(Backup::Verify(args)) => backup::verify(&self, &args),
             Command::Backup(Backup::Restore(args)) => backup::restore(&self, &args).await,
             Command::Recover(args) => recover::run(&self, args).await,

@@ -14,6 +14,8 @@ use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 use crate::wal::{DirReader, OpenError};
 
 pub(super) trait Machines: Send + Sync {
+    fn is_on_disk(&self) -> bool;
+
     /// The state machine of the node that has this data directory.
     fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica>;
 
@@ -25,6 +27,10 @@ pub(super) trait Machines: Send + Sync {
 pub(super) struct Make<F>(pub(super) F);
 
 impl<S: StateMachine, F: Fn() -> S + Send + Sync> Machines for Make<F> {
+    fn is_on_disk(&self) -> bool {
+        S::ON_DISK
+    }
+
     fn of_node(&self, _: &Path) -> io::Result<AnyReplica> {
         Ok(any_replica(self.0()))
     }
@@ -42,6 +48,10 @@ where
     D: DiskStateMachine,
     F: Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static,
 {
+    fn is_on_disk(&self) -> bool {
+        true
+    }
+
     fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica> {
         // The log is locked only later, and a store may have no lock of its own. Holding the lock while the store is
         // opened keeps the readers of a stopped node from opening it first.

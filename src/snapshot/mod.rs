@@ -16,9 +16,9 @@ mod window;
 pub(crate) use attempts::CopyAttempts;
 pub(crate) use export::Export;
 pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
-pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 #[cfg(feature = "backup")]
-pub(crate) use folder::{is_unfinished, last_of};
+pub(crate) use folder::is_unfinished;
+pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot, last_of};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{ImportNeedsRoom, NoRoom, Offered, Receiver, Taken};
 pub(crate) use reserve::{Size, check_reserve, no_room, reserve, takes_reserve};

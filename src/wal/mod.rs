@@ -111,8 +111,9 @@ pub use preflight::{check_directory, check_writable};
 pub use read::Runs;
 #[doc(hidden)]
 pub use repair::{RepairPlan, plan_repair, repair};
+pub(crate) use scan::is_segment;
 #[cfg(feature = "backup")]
-pub(crate) use scan::{is_segment, number as segment_number};
+pub(crate) use scan::number as segment_number;
 #[doc(hidden)]
 pub use survey::{LogEnd, Verified, VerifiedSegment};
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 //! works on the log of a running node, on a copy, and on a damaged log.
 
 use std::cmp::max_by_key;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -21,7 +21,7 @@ use super::layout::{LOCK_FILE, MetaSlot};
 use super::log::Segment;
 use super::mapping::Mapping;
 use super::read::{frame_bytes, read};
-use super::scan::LogContents;
+use super::scan::{LogContents, io_error};
 use super::survey::{Verified, VerifiedSegment, end_of, survey};
 use crate::entry::entries;
 use crate::os;
@@ -35,6 +35,8 @@ const PIECE: usize = 1 << 20;
 pub struct DirReader {
     path: PathBuf,
     unit: u32,
+    /// The only files that are listed, if the reader [holds](Self::holding) them.
+    held: Option<BTreeMap<String, File>>,
 }
 
 impl DirReader {
@@ -49,7 +51,26 @@ impl DirReader {
         if !dir.metadata().map_err(failed())?.is_dir() {
             return Err(failed()(io::ErrorKind::NotADirectory.into()));
         }
-        Ok(Self { unit: unit_of(&dir), path })
+        Ok(Self { unit: unit_of(&dir), path, held: None })
+    }
+
+    /// Opens the `wanted` files, and from then on lists only those. They stay readable when a running node removes
+    /// them, since a node neither reuses nor truncates a file that it knows to be open.
+    ///
+    /// # Errors
+    /// If one of them cannot be opened, or has just vanished.
+    pub(crate) fn holding(self, wanted: impl Fn(&str) -> bool) -> Result<Self, OpenError> {
+        let names = names_in(&self.path).map_err(io_error(&self, "reading names"))?;
+        let mut held = BTreeMap::new();
+        for name in names.into_iter().filter(|name| wanted(name)) {
+            let file = File::open(self.path.join(&name)).map_err(io_error(&self, &format!("opening {name}")))?;
+            held.insert(name, file);
+        }
+        Ok(Self { held: Some(held), ..self })
+    }
+
+    fn held_file(&self, name: &str) -> Option<&File> {
+        self.held.as_ref()?.get(name)
     }
 
     /// Takes the lock that a running node holds. No process can open the log until the file is dropped.
@@ -107,16 +128,25 @@ impl Files for DirReader {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        names_in(&self.path)
+        match &self.held {
+            Some(held) => Ok(held.keys().cloned().collect()),
+            None => names_in(&self.path),
+        }
     }
 
     fn size(&self, name: &str) -> io::Result<u64> {
-        Ok(fs::metadata(self.path.join(name))?.len())
+        match self.held_file(name) {
+            Some(file) => Ok(file.metadata()?.len()),
+            None => Ok(fs::metadata(self.path.join(name))?.len()),
+        }
     }
 
     fn read(&self, name: &str, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        // Opened each time: a running node may have reused the file under another name.
-        File::open(self.path.join(name))?.read_exact_at(buf, offset)
+        match self.held_file(name) {
+            Some(file) => file.read_exact_at(buf, offset),
+            // Opened each time: a running node may have reused the file under another name.
+            None => File::open(self.path.join(name))?.read_exact_at(buf, offset),
+        }
     }
 
     fn write(&self, _: &str, _: u64, _: &[u8]) -> io::Result<()> {
@@ -160,7 +190,8 @@ impl Files for DirReader {
     }
 }
 
-/// A whole log, read without opening it. Hold [`DirReader::lock`] as long as this lives.
+/// A whole log, read without opening it. Unless [`DirReader::lock`] is held as long as this lives, any error may come
+/// from the writes of a node.
 pub(crate) struct OfflineLog<'a, F> {
     files: &'a F,
     meta: MetaSlot,

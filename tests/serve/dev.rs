@@ -473,13 +473,13 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
         let secret = shop.run(&format!("{kind} certs secret"));
         assert!(secret.status.success(), "{kind}: {secret:?}");
     }
-    assert_eq!(commands("plain"), "serve config backup recover help");
+    assert_eq!(commands("plain"), "serve config upgrade backup recover help");
     assert_eq!(shop.run("untyped query 1 -e unix:1.sock").status.code(), Some(2));
 
     let version = format!("shop 1.2.3 (conveyor-raft {})\n", env!("CARGO_PKG_VERSION"));
     assert!(stdout(&shop.run("typed --version")).ends_with(&version));
     assert!(shop.refusal("plain serve").contains("`help serve`"));
-    for command in ["", "serve", "config check", "backup verify", "backup restore", "recover"] {
+    for command in ["", "serve", "config check", "upgrade check", "backup verify", "backup restore", "recover"] {
         let help = stdout(&shop.run(&format!("plain {command} --help")));
         assert!(
             help.contains("Usage: shop") && !help.contains("conveyor-raft") && !help.contains("{program}"),

@@ -46,4 +46,5 @@ mod test_server;
 mod typed_client;
 #[cfg(feature = "testing")]
 mod unknown_fields;
+mod upgrade_check;
 mod volumes;

@@ -46,6 +46,19 @@ pub enum RecoverError {
     /// The state cannot be rebuilt.
     #[error("{0}")]
     State(String),
+    /// No attempt of [`check_upgrade`](super::check_upgrade) could read the files.
+    #[error(
+        "no attempt could read a consistent snapshot and log in {}, so nothing is known about this program. A running \
+         node can cause that, so try again, or run `backup verify` with this program on a new backup",
+        .0.display()
+    )]
+    Unsettled(PathBuf),
+    /// [`check_upgrade`](super::check_upgrade) was called for a state machine on disk.
+    #[error(
+        "a store on disk cannot be read beside its node, so try it with a backup: run `backup create` and `backup \
+         fetch`, and then `backup verify` with this program"
+    )]
+    StoreNotChecked,
     /// The new cluster has the ID of the old one.
     #[error(
         "the new cluster has the ID of the old one, {0}, so that old members could connect to it. With separate CAs, \

@@ -8,6 +8,7 @@ pub(crate) mod process;
 pub(crate) mod recover;
 mod runtime;
 pub(crate) mod serve;
+pub(crate) mod upgrade_check;
 mod yaml;
 
 #[cfg(feature = "commands")]

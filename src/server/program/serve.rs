@@ -67,7 +67,7 @@ async fn signalled(terminate: &mut Signal) -> Result<&'static str, Failure> {
 }
 
 /// Raises the limit of open files as far as it is allowed, as every client connection needs one.
-fn raise_open_files() {
+pub(super) fn raise_open_files() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
         // The edge adapts to the limit that is in force.
