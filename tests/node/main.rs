@@ -57,5 +57,7 @@ mod threads;
 mod toy_store;
 #[cfg(feature = "grpc")]
 mod traces;
+#[cfg(all(feature = "grpc", feature = "testing"))]
+mod type_changes;
 #[cfg(all(feature = "backup", feature = "testing"))]
 mod upgrades;
