@@ -3,19 +3,34 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Names of the packages in the tree of normal dependencies.
-fn tree(features: &[&str]) -> BTreeSet<String> {
+/// The lines of `cargo tree`, with the flags of a clone.
+fn lines(args: &[&str]) -> BTreeSet<String> {
     // Offline and locked: what builds the tests has fetched all of them.
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--locked", "--prefix", "none"])
-        .args(["--edges", "normal", "--package", "conveyor-raft"])
-        .args(features)
+        .args(["tree", "--offline", "--locked", "--prefix", "none", "--package", "conveyor-raft"])
+        .args(args)
+        .env_remove("RUSTFLAGS")
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
     assert!(output.status.success(), "cargo tree failed: {}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).expect("package names are text");
-    text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// Names of the packages in the tree of normal dependencies.
+fn tree(features: &[&str]) -> BTreeSet<String> {
+    let lines = lines(&[&["--edges", "normal"], features].concat());
+    lines.iter().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+}
+
+/// One more feature of one dependency would build the whole library a second time.
+#[test]
+fn cargo_run_and_cargo_test_share_their_build_of_the_library() {
+    let with_features = |edges| lines(&["--edges", edges, "--format", "{p} {f}"]);
+    let (run, test) = (with_features("normal,build"), with_features("normal,build,dev"));
+    let differing: Vec<_> = run.difference(&test).collect();
+    assert!(differing.is_empty(), "give these the tests' features under `conveyor_clone` in Cargo.toml: {differing:?}");
 }
 
 #[test]
