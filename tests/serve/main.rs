@@ -2,6 +2,7 @@
 #![cfg(feature = "cli")]
 
 mod audit;
+mod batch_secrets;
 #[cfg(feature = "testing")]
 mod bound_sessions;
 mod callers;

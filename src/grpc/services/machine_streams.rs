@@ -36,7 +36,7 @@ use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_AFTER_KEY, WATCH_STREAM, founding};
 use crate::proto::{MachineSubmitRequest, ReadAt, SubmitItem, machine_streams_server};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, LogIndex};
 
 #[derive(Clone)]
 pub(crate) struct MachineStreams(Arc<Shared>);
@@ -73,6 +73,7 @@ impl MachineStreams {
             caller,
             origin,
             proposals: Proposals::new(machine.node.clone(), proposer),
+            last_session: None,
         };
         self.0.streams.open(commands, inbox)
     }
@@ -144,12 +145,14 @@ struct CommandStream {
     caller: Caller,
     origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
+    /// The session of the last ordered command, as its caller has named it and as its index.
+    last_session: Option<(u64, LogIndex)>,
 }
 
 impl CommandStream {
     /// Makes the checks of the unary call. `own_founding` is that of this node's cluster.
     fn accept(
-        &self,
+        &mut self,
         item: SubmitItem,
         bytes: usize,
         deadline: Deadline,
@@ -176,6 +179,17 @@ impl CommandStream {
             version: item.version,
         };
         let (session, encoded) = machine.accept(&self.caller, &request, self.origin, deadline)?;
+
+        // After a change of the secret, the ID means another session. The earlier commands may then be refused as
+        // expired, which does not stop a stream, and a batch would have a gap.
+        if let Some((named, at)) = request.session.zip(session).filter(|_| !item.unordered)
+            && let Some((last_named, last_index)) = self.last_session.replace((named.session, at.session))
+            && last_named == named.session
+            && last_index != at.session
+        {
+            self.proposals.note_refusal(false);
+        }
+
         Ok(Proposal {
             encoded,
             session,
