@@ -133,6 +133,7 @@ pub mod quic;
 pub mod router;
 #[cfg(feature = "server")]
 pub mod server;
+mod session;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;

@@ -51,7 +51,9 @@ fn main() -> Result<ExitCode, consumer::Failure> {
     {
         match tokio::runtime::Runtime::new()?.block_on(async {
             let client = LedgerClient::new(ClientOptions::load(settings)?)?;
-            consumer::consume(&client, file.as_ref()).await
+            let ended = consumer::consume(&client, file.as_ref()).await;
+            client.close().await;
+            ended
         })? {}
     }
     Ok(server().all_commands(env!("CARGO_PKG_VERSION")).run())

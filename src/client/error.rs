@@ -3,7 +3,10 @@
 use tonic::Status;
 
 use crate::grpc::certainty;
+use crate::grpc::details::made_uncertain;
 use crate::proto::{Certainty, Rejected};
+use crate::session::{AttemptError, Cure, Failed, Failure};
+use crate::state_machine::CommandError;
 
 pub(super) const NO_ANSWER: &str = "the node does not answer";
 
@@ -41,8 +44,8 @@ pub enum ClientError {
     AnswerNotKept,
     /// The session does not accept the command, usually because it has expired. Open another one.
     ///
-    /// Any refusal that follows an attempt with an unknown outcome also ends this way, with its reason and the
-    /// certainty `Unknown`.
+    /// A refusal of the caller that follows an attempt with an unknown outcome also ends this way, with its reason and
+    /// the certainty `Unknown`.
     #[error("{why}")]
     SessionOver {
         /// Why the session is over.
@@ -65,6 +68,9 @@ pub enum ClientError {
     },
     /// A node refuses the call: the certificate or its role does not allow it, or the node's release does not
     /// support it. [`detail`](crate::grpc::detail) returns the reason.
+    ///
+    /// A command that is found invalid after an attempt with an unknown outcome also ends this way, with the code
+    /// `InvalidArgument` and the certainty `Unknown`.
     #[error("{:?}: {}", .0.code(), .0.message())]
     Refused(Box<Status>),
 }
@@ -85,6 +91,50 @@ impl ClientError {
             Self::AnswerNotKept => Certainty::Applied,
             Self::SessionOver { certainty, .. } => *certainty,
         }
+    }
+
+    /// Judges the error of an attempt that is not worth repeating in its session.
+    pub(super) fn into_failure(self) -> Failure<Self> {
+        let certainty = match self {
+            // The command is in the log, and this is its response.
+            Self::Rejected(_) => crate::error::Certainty::Applied,
+            _ => self.certainty().into(),
+        };
+        let cure = if matches!(self, Self::SessionOver { .. }) { Cure::NewSession } else { Cure::None };
+        Failure { error: self, certainty, cure }
+    }
+
+    /// The error for all attempts at a command.
+    pub(super) fn of(failed: Failed<Self>) -> Self {
+        let earlier = match failed.unknown {
+            None => return failed.last.error,
+            Some(Self::Unknown { why }) => why,
+            Some(error) => error.to_string(),
+        };
+        let both = |refusal: &Self| format!("{refusal}; the outcome of an earlier attempt is unknown: {earlier}");
+        match failed.last.error {
+            Self::Deadline { why } if why == earlier => Self::Unknown { why },
+            Self::Deadline { why } => Self::Unknown { why: format!("{earlier}; after that: {why}") },
+            // These are not `Unknown`, after which callers send the command again, only to be refused at once.
+            invalid @ Self::Invalid { .. } => {
+                Self::Refused(Box::new(made_uncertain(&Status::invalid_argument(both(&invalid)))))
+            }
+            refusal => Self::SessionOver { why: both(&refusal), certainty: Certainty::Unknown },
+        }
+    }
+}
+
+impl AttemptError for ClientError {
+    fn unanswered() -> Self {
+        Self::Unknown { why: "an earlier call or attempt may have applied the command".to_owned() }
+    }
+
+    fn unsent() -> Self {
+        Self::Deadline { why: "the command was not sent".to_owned() }
+    }
+
+    fn invalid(CommandError { field, why }: CommandError) -> Self {
+        Self::Invalid { field, why }
     }
 }
 

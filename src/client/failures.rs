@@ -162,14 +162,19 @@ fn refusal_of_session(refusal: SessionRefused) -> ClientError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::retry::error_after_attempts;
+    use std::time::Duration;
+
     use super::*;
+    use crate::client::retry::now;
+    use crate::session::{Round, Timeout};
 
     #[test]
     fn a_refusal_does_not_settle_an_earlier_attempt() {
-        let certainty = |outcome, unknown: bool| match final_result(outcome) {
-            Ok(_) => panic!("no response"),
-            Err(error) => error_after_attempts(unknown.then_some("lost"), error).certainty(),
+        let certainty = |outcome, unknown: bool| {
+            let mut round = Round::single(Timeout::new(now(), Duration::ZERO)).resumed(unknown.into());
+            round.next(now());
+            round.record([Err(final_result(outcome).expect_err("no response").into_failure())]);
+            ClientError::of(round.failure(0)).certainty()
         };
         let refused = |reason: &str, certainty: Certainty| {
             Outcome::SessionRefused(SessionRefused {

@@ -40,7 +40,7 @@ impl Client {
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
-        self.decode::<S>(command.replicate(self, None, self.until(), &mut None).await?)
+        self.decode::<S>(command.replicate(self, None, &mut self.single()).await?)
     }
 
     /// As [`TypedClient::propose`](super::TypedClient::propose), for a program without the state machine's types. It
@@ -51,7 +51,7 @@ impl Client {
     /// As that call.
     pub async fn propose_bytes(&self, command: impl Into<Vec<u8>>) -> Result<MachineProposeResponse, ClientError> {
         let command = EncodedCommand::untyped(command.into(), 1);
-        command.replicate(self, None, self.until(), &mut None).await
+        command.replicate(self, None, &mut self.single()).await
     }
 
     /// Asks any node a query, which the function that was given to `EdgeBuilder::serve_machine` answers. The result

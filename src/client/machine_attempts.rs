@@ -20,7 +20,7 @@ use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::failures::is_missing_route;
 use super::hedge::OpenAttempts;
-use super::retry::{Attempt, Attempted, answer_by, error_after_attempts, retry, time_left, why_unanswered};
+use super::retry::{Attempt, Attempted, Single, answer_by, deadline, retry, time_left, why_unanswered};
 use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
@@ -28,7 +28,8 @@ use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{MachineProposeResponse, MachineSubmitRequest, ReadAt};
-use crate::state_machine::{CommandError, StateMachine};
+use crate::session::AttemptError;
+use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
 /// How often a command that waits for a slot looks for another way, at least.
@@ -45,8 +46,7 @@ pub(crate) struct EncodedCommand {
 impl EncodedCommand {
     pub(crate) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
         let mut bytes = Vec::new();
-        let invalid = |CommandError { field, why }| ClientError::Invalid { field, why };
-        S::encode(command, &mut bytes).map_err(invalid)?;
+        S::encode(command, &mut bytes).map_err(ClientError::invalid)?;
         // A program that has dropped a version no longer tells which commands that one would misread.
         let version = S::command_version(command).max(*S::VERSIONS.start());
         Ok(Self { bytes, version, encoding: Encoding::of::<S>() })
@@ -140,20 +140,19 @@ impl Command for EncodedCommand {
         &self,
         client: &Client,
         position: Option<&Position<'_>>,
-        until: Instant,
-        unknown: &mut Option<String>,
+        round: &mut Single,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let _room = client.room(1, until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room_for_one(round).await?;
         let attempts = CommandAttempts {
             client,
             command: self,
             position,
-            until,
+            until: deadline(round),
             may_stream: AtomicBool::new(!self.encoding.is_from_json),
             open: OpenAttempts::default(),
         };
-        let result = retry(until, position.is_some(), unknown, || attempts.attempt()).await;
-        result.map_err(|error| error_after_attempts(unknown.as_deref(), error))
+        let response = retry(round, position.is_some(), |_, _| attempts.attempt()).await;
+        response.ok_or_else(|| ClientError::of(round.failure(0)))
     }
 }
 
@@ -257,6 +256,7 @@ impl CommandAttempts<'_> {
             session: self.position.map(Position::fields),
             timeout_ms: timeout_ms(now, self.until),
             forward: self.client.inner.forward,
+            is_ordered: false,
         };
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
@@ -361,7 +361,7 @@ impl Client {
 }
 
 /// The generated client would report a channel that is not ready as an unknown outcome.
-async fn submit(channel: Channel, request: Request<MachineSubmitRequest>) -> MachineResult {
+pub(super) async fn submit(channel: Channel, request: Request<MachineSubmitRequest>) -> MachineResult {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
     grpc.ready().await.map_err(|error| Status::from_error(Box::new(ConnectError(error.into()))))?;
 

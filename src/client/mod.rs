@@ -30,6 +30,7 @@
 //! // Any node answers, by the function of its `typed_queries`. The answer includes every command acknowledged before.
 //! let (_index, now) = client.query(&(), ReadConsistency::Linearizable).await?;
 //! assert!(now >= total);
+//! client.close().await;
 //! # Ok(())
 //! # }
 //! ```
@@ -68,7 +69,9 @@
 //! on each other into one command, or into a [batch](TypedClient::propose_batch).
 //!
 //! Concurrent queries, and concurrent commands in a session, share a stream. A call is unary if it is alone, has more
-//! than 64 KiB, or is a retry. If a stream is refused or cut, as by a proxy, its calls are repeated as unary calls.
+//! than 64 KiB, or is a retry. If a stream is refused or cut, as by a proxy, its calls are repeated as unary calls. A
+//! batch of up to 32 commands shares the stream too, and otherwise has one of its own. If the node has no stream left,
+//! the batch sends one command at a time.
 //!
 //! A stream takes calls for a second or up to 1 MiB, so a balancer still spreads them, and the default size limit of
 //! nginx lets the stream pass. A slow call holds up no other, but the calls of a stream wait while it sends 16 large
@@ -111,8 +114,6 @@ pub use error::ClientError;
 pub(crate) use machine_attempts::EncodedCommand;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
-#[cfg(feature = "commands")]
-pub(crate) use sessions::batch::OnRefusal;
 pub use sessions::numbered::{Numbered, NumberedCommand};
 pub use sessions::numbers::BATCH;
 pub use sessions::session::Session;
@@ -125,7 +126,7 @@ pub use watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
 
 use crate::grpc::{ConnectError, EdgeIdentity, check};
 use crate::in_use::InUse;
-use crate::node::handle::session_pool::SessionPool;
+use crate::session::pool::SessionPool;
 use connections::leader::Leader;
 use connections::nodes::Nodes;
 use foundings::Foundings;

@@ -11,7 +11,7 @@ use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::failures::final_result;
 use super::hedge::OpenAttempts;
-use super::retry::{Attempt, Attempted, GRACE, error_after_attempts, retry};
+use super::retry::{Attempt, Attempted, GRACE, Single, deadline, retry};
 use super::sessions::position::{Command, Position};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, timeout_ms};
@@ -29,14 +29,13 @@ impl Command for RouterCommand {
         &self,
         client: &Client,
         position: Option<&Position<'_>>,
-        until: Instant,
-        unknown: &mut Option<String>,
+        round: &mut Single,
     ) -> Result<ProposeResponse, ClientError> {
-        let _room = client.room(1, until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room_for_one(round).await?;
         let open_attempts = OpenAttempts::default();
-        let attempt = || client.stream_attempt(self, position, &open_attempts, until);
-        let result = retry(until, position.is_some(), unknown, attempt).await;
-        result.map_err(|error| error_after_attempts(unknown.as_deref(), error))
+        let attempt = |_, until| client.stream_attempt(self, position, &open_attempts, until);
+        let response = retry(round, position.is_some(), attempt).await;
+        response.ok_or_else(|| ClientError::of(round.failure(0)))
     }
 }
 
@@ -48,7 +47,7 @@ impl Client {
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
-        command.replicate(self, None, self.until(), &mut None).await
+        command.replicate(self, None, &mut self.single()).await
     }
 
     /// Waits until `count` more commands fit into [`under_way`](super::ClientOptions::under_way).
@@ -61,6 +60,13 @@ impl Client {
             Ok(Ok(room)) => Ok(room),
             _ => Err(ClientError::Deadline { why: "too many commands are in flight".to_owned() }),
         }
+    }
+
+    pub(super) async fn room_for_one(&self, round: &mut Single) -> Result<SemaphorePermit<'_>, ClientError> {
+        self.room(1, deadline(round)).await.map_err(|error| {
+            round.refuse(error);
+            ClientError::of(round.failure(0))
+        })
     }
 
     /// Sends a command once.
@@ -92,6 +98,7 @@ impl Client {
                 session: position.map(Position::fields),
                 timeout_ms: timeout_ms(now, until),
                 forward: self.inner.forward,
+                is_ordered: false,
             };
             let overdue = position.map(|_| now + NODE_TIMEOUT);
             stream.send(|item| fields.write_router(item, command), overdue, until + GRACE)

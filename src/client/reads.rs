@@ -13,7 +13,7 @@ use super::connections::link::{Link, NODE_TIMEOUT};
 use super::connections::nodes::{Nodes, no_answer};
 use super::error::ClientError;
 use super::failures::is_missing_route;
-use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
+use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry_harmless, time_left};
 use super::sessions::position::request_with_founding;
 use crate::concurrency::lock;
 use crate::grpc::details::is_final;
@@ -117,7 +117,7 @@ impl Client {
             failed: Mutex::default(),
         });
         let attempt = || Arc::clone(&read).attempt(&call);
-        retry(until, true, &mut None, attempt).await
+        retry_harmless(until, attempt).await
     }
 }
 

@@ -1,9 +1,10 @@
-//! The loop in which commands and reads are repeated.
+//! The loop in which commands and reads are repeated, as their [`Round`] decides.
 //!
 //! The [module](super#retries) states the policy. Each attempt has all that is left of the call's deadline, and an
 //! overdue one stays open beside its hedged request, since its node may only be slow.
 
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -11,10 +12,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::{Request, Status};
 
+use super::Client;
 use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 pub(super) use super::error::NO_ANSWER;
-use crate::proto::Certainty;
+use crate::error::Certainty;
+use crate::session::{Cure, Failure, Round, Step, Timeout};
 
 /// Time for the response of a node to arrive after its own timeout.
 pub(super) const GRACE: Duration = Duration::from_millis(250);
@@ -26,6 +29,9 @@ const STALL: Duration = Duration::from_millis(750);
 /// What became of an attempt. An error ends the call.
 pub(super) type Attempted<T> = Result<Attempt<T>, ClientError>;
 pub(super) type PendingAttempt<T> = Pin<Box<dyn Future<Output = Attempted<T>> + Send>>;
+
+/// The attempts at one command or read.
+pub(super) type Single = Round<!, ClientError>;
 
 pub(super) enum Attempt<T> {
     Answered(T),
@@ -52,76 +58,121 @@ impl<T> Attempt<T> {
     }
 }
 
-/// Makes attempts until one is answered. Only a `repeatable` call goes on after an unknown outcome, which is recorded
-/// in `unknown`. Every command in flight keeps this future, so what only a second attempt needs is boxed.
-pub(super) async fn retry<T, F: Future<Output = Attempted<T>>>(
-    until: Instant,
+impl Client {
+    /// The timeout of a call that starts now.
+    pub(super) fn timeout(&self) -> Timeout {
+        Timeout::new(now(), self.inner.deadline)
+    }
+
+    pub(super) fn single(&self) -> Single {
+        Round::single(self.timeout())
+    }
+}
+
+/// Makes attempts at the open commands of a round until one is answered, or the round has ended. Only a `repeatable`
+/// call goes on after an unknown outcome. Every command in flight keeps this future, so what only a second attempt
+/// needs is boxed.
+pub(super) async fn retry<T, R, F: Future<Output = Attempted<T>>>(
+    round: &mut Round<R, ClientError>,
     repeatable: bool,
-    unknown: &mut Option<String>,
-    attempt: impl Fn() -> F,
-) -> Result<T, ClientError> {
-    let repeating = match attempt().await? {
-        Attempt::Answered(answer) => return Ok(answer),
-        first => Box::pin(repeat(first, until, repeatable, unknown, attempt)),
+    attempt: impl Fn(Range<usize>, Instant) -> F,
+) -> Option<T> {
+    let repeating = match next_attempt(round, &attempt).await? {
+        Ok(Attempt::Answered(answer)) => return Some(answer),
+        first => Box::pin(repeat(first, round, repeatable, attempt)),
     };
     repeating.await
 }
 
-async fn repeat<T, F: Future<Output = Attempted<T>>>(
-    mut last: Attempt<T>,
+/// As [`retry`], for a call that does no harm if it has taken effect without an answer.
+pub(super) async fn retry_harmless<T, F: Future<Output = Attempted<T>>>(
     until: Instant,
-    repeatable: bool,
-    unknown: &mut Option<String>,
     attempt: impl Fn() -> F,
 ) -> Result<T, ClientError> {
+    let mut round = Round::single(Timeout::new(until.into_std(), Duration::ZERO));
+    let answer = retry(&mut round, true, move |_, _| attempt()).await;
+    answer.ok_or_else(|| match round.failure(0).last {
+        Failure { error: ClientError::Unknown { why }, cure: Cure::Repeat(_), .. } => ClientError::Deadline { why },
+        failure => failure.error,
+    })
+}
+
+/// Makes the next attempt when it is due, unless the round has ended.
+async fn next_attempt<R, F: Future>(
+    round: &mut Round<R, ClientError>,
+    attempt: &impl Fn(Range<usize>, Instant) -> F,
+) -> Option<F::Output> {
+    loop {
+        match round.next(now()) {
+            Step::Send(open) => return Some(attempt(open, deadline(round)).await),
+            Step::Wait(pause) if pause.is_zero() => {}
+            Step::Wait(pause) => tokio::time::sleep(pause.min(time_left(deadline(round)))).await,
+            Step::Done => return None,
+        }
+    }
+}
+
+async fn repeat<T, R, F: Future<Output = Attempted<T>>>(
+    mut ended: Attempted<T>,
+    round: &mut Round<R, ClientError>,
+    repeatable: bool,
+    attempt: impl Fn(Range<usize>, Instant) -> F,
+) -> Option<T> {
     let mut overdue = Vec::new();
     loop {
-        let (why, pause) = match last {
-            Attempt::Answered(answer) => return Ok(answer),
-            Attempt::Again { why, pause } => (why_unanswered(why, until), pause),
-            Attempt::Unknown(why) => {
-                let why = why_unanswered(why, until);
-                if !repeatable {
-                    return Err(ClientError::Unknown { why });
-                }
-                (unknown.insert(why).clone(), PAUSE)
-            }
-            Attempt::Overdue(pending) => {
+        let until = deadline(round);
+        let failure = match ended {
+            Ok(Attempt::Answered(answer)) => return Some(answer),
+            Ok(Attempt::Again { why, pause }) => refused_for_now(why_unanswered(why, until), pause),
+            Ok(Attempt::Unknown(why)) if repeatable => lost(why_unanswered(why, until)),
+            Ok(Attempt::Unknown(why)) => Failure { cure: Cure::None, ..lost(why_unanswered(why, until)) },
+            Ok(Attempt::Overdue(pending)) => {
                 // The call may end before this attempt does, and its command may be applied even then.
                 overdue.push(pending);
-                let why = why_unanswered(NO_ANSWER.to_owned(), until);
-                (unknown.insert(why).clone(), Duration::ZERO)
+                Failure { cure: Cure::Repeat(Duration::ZERO), ..lost(why_unanswered(NO_ANSWER.to_owned(), until)) }
             }
+            Err(error) => error.into_failure(),
         };
+        if !matches!(failure.cure, Cure::Repeat(_)) {
+            // The round may go on with other commands, for which a late answer must not count.
+            overdue.clear();
+        }
+        round.record(std::iter::repeat(failure).map(Err));
 
-        let next = async {
-            if !pause.is_zero() {
-                tokio::time::sleep(pause.min(time_left(until))).await;
-            }
-            if Instant::now() >= until {
-                return Err(ClientError::Deadline { why });
-            }
-            attempt().await
-        };
-        let ended = tokio::select! {
+        ended = tokio::select! {
             // An answer that has already arrived makes the next attempt needless.
             biased;
             ended = first_result(&mut overdue) => ended,
-            ended = next => ended,
+            ended = next_attempt(round, &attempt) => ended?,
         };
 
-        last = match ended {
-            // The attempt that was applied has the response, and may still deliver it.
-            Err(ClientError::AnswerNotKept) if !overdue.is_empty() => {
-                let end = until.min(Instant::now() + NODE_TIMEOUT);
-                match timeout_at(end, first_result(&mut overdue)).await {
-                    Ok(Ok(answered)) => answered,
-                    _ => return Err(ClientError::AnswerNotKept),
-                }
+        // The attempt that was applied has the response, and may still deliver it.
+        if matches!(ended, Err(ClientError::AnswerNotKept)) && !overdue.is_empty() {
+            let end = until.min(Instant::now() + NODE_TIMEOUT);
+            if let Ok(answered @ Ok(_)) = timeout_at(end, first_result(&mut overdue)).await {
+                ended = answered;
             }
-            ended => ended?,
-        };
+        }
     }
+}
+
+/// An attempt that had no effect, and may be made again after `pause`.
+pub(super) fn refused_for_now(why: String, pause: Duration) -> Failure<ClientError> {
+    Failure { error: ClientError::Deadline { why }, certainty: Certainty::NotApplied, cure: Cure::Repeat(pause) }
+}
+
+/// An attempt that may have had an effect.
+pub(super) fn lost(why: String) -> Failure<ClientError> {
+    Failure { error: ClientError::Unknown { why }, certainty: Certainty::Unknown, cure: Cure::Repeat(PAUSE) }
+}
+
+/// The time on Tokio's clock, which tests pause.
+pub(super) fn now() -> std::time::Instant {
+    Instant::now().into_std()
+}
+
+pub(super) fn deadline<R>(round: &Round<R, ClientError>) -> Instant {
+    Instant::from_std(round.timeout().end)
 }
 
 /// Returns `why` an attempt has no answer, unless the client itself was stalled past the deadline. Its timers then end
@@ -158,22 +209,6 @@ pub(super) async fn or_overdue<T>(mut attempt: PendingAttempt<T>) -> Attempted<T
     ended.unwrap_or(Ok(Attempt::Overdue(attempt)))
 }
 
-/// The error of a command, given why an earlier attempt may have been applied. A refusal says nothing about that one.
-pub(super) fn error_after_attempts(unknown: Option<&str>, error: ClientError) -> ClientError {
-    let Some(earlier) = unknown.filter(|_| error.certainty() == Certainty::NotApplied) else {
-        return error;
-    };
-    match error {
-        ClientError::Deadline { why } if why == earlier => ClientError::Unknown { why },
-        ClientError::Deadline { why } => ClientError::Unknown { why: format!("{earlier}; after that: {why}") },
-        // Not `Unknown`, after which callers send the command again, only to be refused at once.
-        refusal => ClientError::SessionOver {
-            why: format!("{refusal}; the outcome of an earlier attempt is unknown: {earlier}"),
-            certainty: Certainty::Unknown,
-        },
-    }
-}
-
 /// Awaits a call whose node was told to answer by `until`.
 pub(super) async fn answer_by<T>(until: Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     timeout_at(until + GRACE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
@@ -202,14 +237,14 @@ mod tests {
         for (late, is_blamed) in [(GRACE, false), (Duration::from_secs(1), true)] {
             for repeatable in [false, true] {
                 let until = Instant::now() + NODE_TIMEOUT;
-                let attempt = || async move {
+                let attempt = |_, _| async move {
                     sleep_until(until + late).await;
                     Ok(Attempt::<()>::Unknown(NO_ANSWER.to_owned()))
                 };
 
-                let mut unknown = None;
-                let ended = retry(until, repeatable, &mut unknown, attempt).await;
-                let error = error_after_attempts(unknown.as_deref(), ended.expect_err("late"));
+                let mut round = Round::single(Timeout::new(now(), NODE_TIMEOUT));
+                assert_eq!(retry(&mut round, repeatable, attempt).await, None);
+                let error = ClientError::of(round.failure(0));
 
                 assert_eq!(error.certainty(), Certainty::Unknown);
                 let text = error.to_string();

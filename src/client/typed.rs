@@ -9,12 +9,14 @@ use serde::de::DeserializeOwned;
 
 use super::error::ClientError;
 use super::machine_attempts::Encoding;
+use super::retry::now;
 use super::sessions::numbered::NumberedCommand;
 use super::sessions::session::Session;
 use super::watches::watcher::MachineWatcher;
 use super::{Client, ClientOptions};
 use crate::grpc::ConnectError;
 use crate::node::{BatchError, ReadConsistency, WatchOptions};
+use crate::session::Batch;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -43,6 +45,7 @@ use crate::types::LogIndex;
 /// let client = MapClient::new(ClientOptions::new(["unix:edge.sock"], None))?;
 /// let previous = client.propose_once(&("colour".into(), "red".into())).await?;
 /// let (index, colour) = client.query("colour", ReadConsistency::Linearizable).await?;
+/// client.close().await;
 /// # Ok(()) }
 /// ```
 ///
@@ -91,16 +94,51 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     ///
     /// # Errors
     /// The batch stops at the first command that is refused or whose outcome stays unknown, and [`BatchError`] says
-    /// how far it got. A rejection by the state machine is a response, and stops nothing.
+    /// how far it got. [`resume_batch`](Self::resume_batch) goes on from there. A rejection by the state machine is a
+    /// response, and stops nothing.
     pub async fn propose_batch(
         &self,
         commands: &[S::Command],
     ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response, ClientError>> {
-        let mut outcomes = Vec::with_capacity(commands.len());
-        match self.client.propose_rounds::<S>(commands, &mut outcomes).await {
-            Ok(()) => Ok(outcomes),
-            Err(error) => Err(BatchError { outcomes, ..error }),
-        }
+        self.client.run_batch::<S>(commands, Batch::new(commands.len(), self.client.timeout())).await
+    }
+
+    /// Continues a batch that has stopped, with the same deadline. Pass all its commands again, and its error. No
+    /// command is applied twice, and the result covers the whole batch, also the commands whose outcome was unknown.
+    ///
+    /// The error keeps the batch's session, which expires after ten idle minutes. If you drop the future, the batch
+    /// cannot be resumed again. This loop goes on through any outage:
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, client::{ClientError, TypedClient}};
+    /// # async fn run<Counter: StateMachine<Command = u64>>(client: TypedClient<Counter>) -> Result<(), ClientError> {
+    /// let commands = [1, 2, 3];
+    /// let mut result = client.propose_batch(&commands).await;
+    /// let outcomes = loop {
+    ///     match result {
+    ///         Ok(outcomes) => break outcomes,
+    ///         Err(stopped) => match stopped.cause {
+    ///             ClientError::Unknown { .. } | ClientError::Deadline { .. } => {
+    ///                 result = client.resume_batch(&commands, stopped).await;
+    ///             }
+    ///             refusal => return Err(refusal),
+    ///         },
+    ///     }
+    /// };
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As `propose_batch`, and the new error can be resumed too. Once its cause is [`ClientError::SessionOver`], the
+    /// unknown outcomes stay unknown. The cause is `Invalid` if the number of commands differs, or if a clone of the
+    /// error was resumed before.
+    pub async fn resume_batch(
+        &self,
+        commands: &[S::Command],
+        stopped: BatchError<S::Response, ClientError>,
+    ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response, ClientError>> {
+        let batch = Batch::resume(commands.len(), stopped, now())?;
+        self.client.run_batch::<S>(commands, batch).await
     }
 
     /// Applies a command at most once, without a session, and returns its response.
@@ -163,6 +201,11 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// Outside a tokio runtime.
     pub fn follow_members(&self) {
         self.client.follow_members();
+    }
+
+    /// Closes the sessions that the client keeps, as [`Client::close`] describes. Await this before your program ends.
+    pub async fn close(&self) {
+        self.client.close().await;
     }
 
     /// The client below this one, for the status of the cluster and for queries with an encoding of your own.

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 use self::interruption::{Interruption, Settled};
-use crate::client::{BATCH, ClientError, OnRefusal, Session};
+use crate::client::{BATCH, ClientError, Session};
 use crate::commands::client::{Client, ClientArgs, after_applying, failure, gravest, unanswered};
 use crate::commands::input::{self, Item, Place, Problems, Shape, Source};
 use crate::commands::msgpack;
@@ -24,6 +24,7 @@ use crate::commands::serde_command::{Parse, SerdeCommand};
 use crate::proto::{self, Certainty, MachineProposeResponse, ProposeResponse, Rejected};
 use crate::router::json;
 use crate::server::failure::{Exit, Failure};
+use crate::session::OnRefusal;
 
 /// A session that was idle for longer is replaced; it would expire after twice this time.
 const RESTED: Duration = Duration::from_secs(300);

@@ -12,9 +12,7 @@ pub(super) mod peer_status;
 pub(crate) mod pipeline;
 mod queue;
 pub(super) mod reads;
-pub(crate) mod rounds;
 pub(super) mod session;
-pub(crate) mod session_pool;
 mod stale;
 #[cfg(feature = "server")]
 pub(crate) mod store;
@@ -55,9 +53,9 @@ use crate::node::DefaultStateMachine;
 #[cfg(feature = "grpc")]
 use crate::proto::StatusResponse;
 use crate::quic::{Credentials, PeerTransportStats, ReloadError, ReloadReport, TransportObserver};
+use crate::session::pool::SessionPool;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{LogId, LogIndex, NodeId, Term};
-use session_pool::SessionPool;
 
 /// How long a call may take unless it says otherwise.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);

@@ -38,6 +38,7 @@ mod watch;
 use crate::concurrency as sync;
 
 pub use crate::core::{Change, Configuration, MemberInfo, Promotion, RaftRole};
+pub use crate::session::batch::BatchError;
 pub use apply::applied::Applied;
 pub use apply::replica_state::FrozenState;
 pub use events::{EventsError, NodeEvent, NodeEvents};
@@ -45,7 +46,6 @@ pub use handle::leadership::Leadership;
 pub use handle::members::ChangeOptions;
 pub use handle::pipeline::{Outcomes, Pipeline, PipelineTicket};
 pub use handle::reads::{ReadConsistency, ReadOptions};
-pub use handle::rounds::BatchError;
 pub use handle::session::{Session, SessionError};
 pub use handle::{DEFAULT_DEADLINE, Proposal, ProposeOptions, RaftNode};
 pub use proposal::envelope::{InSession, decode_command};

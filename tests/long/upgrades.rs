@@ -191,7 +191,7 @@ async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
             Ok(()) | Err(ClientError::AnswerNotKept) => acknowledged.push(nth.to_string()),
             Err(ClientError::Invalid { .. }) if urgent => {}
             // The same refusal after a lost answer, which leaves the outcome unknown.
-            Err(ClientError::SessionOver { why, .. }) if urgent && why.contains("needs version 2") => {}
+            Err(ClientError::Refused(status)) if urgent && status.message().contains("needs version 2") => {}
             Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;

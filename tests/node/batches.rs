@@ -230,3 +230,27 @@ async fn a_response_that_was_lost_and_not_kept_stops_nothing() {
     assert_eq!(outcomes, Ok(vec![None, Some((1, String::new())), Some((2, String::new()))]));
     assert_eq!(applied(&cluster, 1).await, 3);
 }
+
+#[tokio::test]
+#[allow(clippy::await_holding_lock, reason = "only the leader's applier waits for it")]
+async fn a_batch_whose_outcome_is_unknown_is_settled_at_another_node() {
+    let _guard = waiting_guard();
+    let gates: [Arc<Mutex<()>>; 4] = Default::default();
+    let shared = gates.clone();
+    let (cluster, [leader, follower]) =
+        start(move |id| Tally { gate: Arc::clone(&shared[id as usize]), ..Tally::default() }).await;
+    leader.propose_batch_within(commands(0, 1), PATIENCE).await.expect("it opens a session");
+
+    let held = gates[leader.id() as usize].lock();
+    let mut result = leader.propose_batch_within(commands(1, 300), Duration::from_millis(300)).await;
+    drop(held);
+    assert_matches!(&result, Err(error) if error.unknown > 0);
+
+    // Another call must not take the session, which would forget the outcomes.
+    leader.propose_batch_within(commands(2, 1), PATIENCE).await.expect("applied");
+    while let Err(stopped) = result {
+        result = follower.resume_batch(commands(1, 300), stopped).await;
+    }
+    assert_eq!(result.expect("settled").len(), 300);
+    assert_eq!(applied(&cluster, 1).await, 300);
+}

@@ -16,6 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["snapshot"],
     &["config"],
     &["error"],
+    &["session"],
     &["node"],
     &["router"],
     &["backup"],

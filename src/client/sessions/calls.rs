@@ -13,12 +13,14 @@ use super::position::request_with_founding;
 use crate::client::error::ClientError;
 use crate::client::failures::is_missing_route;
 use crate::client::hedge::OpenAttempts;
-use crate::client::retry::{Attempt, Attempted, answer_by, retry};
+use crate::client::retry::{Attempt, Attempted, answer_by, retry_harmless};
 use crate::client::{Client, Inner};
 use crate::grpc::details::is_final;
 use crate::grpc::{detail, founding};
-use crate::node::handle::session_pool::SessionId;
-use crate::proto::{OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused};
+use crate::proto::{
+    CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused,
+};
+use crate::session::pool::SessionId;
 use crate::types::Incarnation;
 
 /// What a call does if the cluster is overloaded, or has no room for another session.
@@ -62,6 +64,15 @@ impl Client {
         Ok(SessionId { index: opened.get_ref().session, founding: founding::read(opened.metadata()) })
     }
 
+    pub(in crate::client) async fn close_session(&self, id: SessionId) -> Result<(), ClientError> {
+        let close = CloseSessionRequest { session: id.index, forward: self.inner.forward };
+        match self.session_call("CloseSession", close, id.founding, self.until(), OnOverload::Wait).await {
+            // Closed by an earlier attempt, or expired.
+            Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
+            closed => closed.map(|_: Response<CloseSessionResponse>| ()),
+        }
+    }
+
     pub(in crate::client) async fn session_call<Q, A>(
         &self,
         method: &'static str,
@@ -76,7 +87,7 @@ impl Client {
     {
         let call =
             SessionCall { method, message, founding, until, on_overload, open_attempts: OpenAttempts::default() };
-        retry(until, true, &mut None, || self.session_attempt(&call)).await
+        retry_harmless(until, || self.session_attempt(&call)).await
     }
 
     async fn session_attempt<Q, A>(&self, call: &SessionCall<Q>) -> Attempted<Response<A>>

@@ -7,7 +7,8 @@ use super::position::Command;
 use super::session::Session;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
-use crate::proto::{Certainty, ProposeResponse};
+use crate::client::retry::Single;
+use crate::proto::ProposeResponse;
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
@@ -18,25 +19,21 @@ pub(in crate::client) struct SequencedCommand<'a, C> {
     session: &'a Session,
     command: C,
     reserved: Reservation,
-    /// An earlier call was cancelled, or did not end with the command certainly not applied.
-    maybe_applied: bool,
+    /// What the last call has shown.
+    round: Single,
 }
 
 impl<'a, C: Command> SequencedCommand<'a, C> {
     pub(in crate::client) async fn new(session: &'a Session, command: C) -> Result<Self, ClientError> {
-        Ok(Self { session, command, reserved: session.reserve(1, session.client.until()).await?, maybe_applied: false })
+        let reserved = session.reserve(1, session.client.until()).await?;
+        Ok(Self { session, command, reserved, round: session.client.single() })
     }
 
     pub(in crate::client) async fn send(&mut self) -> Result<C::Response, ClientError> {
-        // Set before the first await, because a cancelled call may leave its command in flight.
-        let earlier = std::mem::replace(&mut self.maybe_applied, true);
-        let mut unknown = earlier.then(|| "an earlier call may have applied the command".to_owned());
         let client = &self.session.client;
-        let command = &self.command;
         let position = self.session.position(self.reserved.first);
-        let result = command.replicate(client, Some(&position), client.until(), &mut unknown).await;
-        self.maybe_applied = !matches!(&result, Err(error) if error.certainty() == Certainty::NotApplied);
-        result
+        self.round.restart(client.timeout());
+        self.command.replicate(client, Some(&position), &mut self.round).await
     }
 }
 

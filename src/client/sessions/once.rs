@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::calls::{OnOverload, call_either_service};
@@ -13,9 +14,10 @@ use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{pause, time_left};
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
-use crate::node::handle::session_pool::{PooledSession, Turn};
-use crate::proto::{Certainty, CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse};
+use crate::proto::{CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse};
 use crate::router::RouterCommand;
+use crate::session::Round;
+use crate::session::pool::{PooledSession, Turn};
 use crate::state_machine::StateMachine;
 
 /// # Exactly once
@@ -24,9 +26,8 @@ impl Client {
     /// elections and lost answers, until the deadline. For your own state machine, use
     /// [`TypedClient::propose_once`](crate::client::TypedClient::propose_once).
     ///
-    /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. When
-    /// the last clone is dropped within a runtime, it closes them in the background if it is still connected. Otherwise
-    /// they expire after ten minutes. If you drop the future, the command is applied once or not at all.
+    /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait.
+    /// [`close`](Self::close) ends them. If you drop the future, the command is applied once or not at all.
     ///
     /// # Errors
     /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
@@ -46,24 +47,38 @@ impl Client {
         Ok(self.decode::<S>(self.in_pooled_session(&command).await?)?.1)
     }
 
+    /// Closes the sessions that the client and its clones keep for `propose_once` and batches, except those in use.
+    /// Await this before your program ends, since all clients share the cluster's limit of sessions. Later calls open
+    /// new ones.
+    ///
+    /// A session that cannot be closed within the deadline expires after ten minutes. Dropping the last clone also
+    /// closes the sessions, but only in the background, while the runtime and the connection last.
+    pub async fn close(&self) {
+        let close = |(id, _)| {
+            let client = self.clone();
+            async move { client.close_session(id).await }
+        };
+        JoinSet::from_iter(self.inner.sessions.take_idle().into_iter().map(close)).join_all().await;
+    }
+
     async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {
-        let until = self.until();
+        let timeout = self.timeout();
+        let until = Instant::from_std(timeout.end);
         loop {
-            let session = self.pooled_session(until).await?;
-            let position = Position { session: session.id(), seq: session.at().seq, numbers: None };
-            let result = command.replicate(self, Some(&position), until, &mut None).await;
-            match &result {
-                Ok(_) => session.renew(),
-                Err(ClientError::SessionOver { certainty, .. }) => {
-                    session.discard();
-                    if *certainty == Certainty::NotApplied {
-                        pause(until).await;
-                        continue;
-                    }
-                }
-                Err(_) => {}
+            let mut session = self.pooled_session(until).await?;
+            let mut round = Round::single(timeout);
+            let result = command.replicate(self, Some(&Position::first_of(&session)), &mut round).await;
+            if result.is_ok() {
+                session.renew();
+                return result;
             }
-            return result;
+
+            session.end_round(&round);
+            if !round.needs_new_session() {
+                return result;
+            }
+            drop((session, result));
+            pause(until).await;
         }
     }
 
@@ -107,7 +122,7 @@ impl Drop for Inner {
         let (Ok(runtime), Some(link)) = (Handle::try_current(), self.leader.take_link()) else {
             return;
         };
-        let mut idle = self.sessions.idle_sessions();
+        let mut idle = self.sessions.take_idle();
         if idle.is_empty() {
             return;
         }

@@ -6,13 +6,13 @@ use tonic::Request;
 use super::numbers::SequenceNumbers;
 use crate::client::Client;
 use crate::client::error::ClientError;
-use crate::client::retry::{request, time_left};
+use crate::client::retry::{Single, request, time_left};
 use crate::grpc::founding;
-use crate::node::handle::session_pool::SessionId;
 use crate::proto::InSession;
+use crate::session::pool::{PooledSession, SessionId};
 use crate::types::Incarnation;
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(in crate::client) struct Position<'a> {
     pub(in crate::client) session: SessionId,
     pub(in crate::client) seq: u64,
@@ -21,6 +21,11 @@ pub(in crate::client) struct Position<'a> {
 }
 
 impl Position<'_> {
+    /// That of a pooled session's first open command.
+    pub(in crate::client) fn first_of(session: &PooledSession) -> Self {
+        Self { session: session.id(), seq: session.first(), numbers: None }
+    }
+
     /// The session fields of an attempt, with the current floor.
     pub(in crate::client) fn fields(&self) -> InSession {
         InSession {
@@ -35,14 +40,12 @@ impl Position<'_> {
 pub(in crate::client) trait Command {
     type Response;
 
-    /// Sends the command until its outcome is known. With a `position` it is also repeated after an unknown outcome,
-    /// which is recorded in `unknown`.
+    /// Sends the command until its outcome is known. With a `position` it is also repeated after an unknown outcome.
     fn replicate(
         &self,
         client: &Client,
         position: Option<&Position<'_>>,
-        until: Instant,
-        unknown: &mut Option<String>,
+        round: &mut Single,
     ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
 }
 

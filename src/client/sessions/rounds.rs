@@ -1,47 +1,54 @@
-//! Batches of any length, as [rounds](crate::node::handle::rounds) in sessions that the client keeps.
+//! [Batches](Batch) of any length, in sessions that the client keeps.
 
 use std::sync::atomic::Ordering;
 
-use super::batch::{Batch, OnRefusal};
+use tokio::time::Instant;
+
 use super::position::Position;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::pause;
-use crate::node::handle::rounds::{BatchError, MAX_ROUND, next_round, record_round};
+use crate::session::Batch;
+use crate::session::batch::{BatchError, MAX_ROUND, next_round};
 use crate::state_machine::StateMachine;
 
-/// A round is one message, and every node accepts 256 KiB. The fields beside a command have less than 128 bytes.
+/// The fields beside a command have less than 128 bytes, so a round has 256 KiB unless it is one command.
 const ROUND_BYTES: usize = (256 << 10) - 128 * MAX_ROUND;
 
 impl Client {
-    /// Applies the commands in order, and adds their outcomes to `outcomes`.
-    pub(in crate::client) async fn propose_rounds<S: StateMachine>(
+    /// Applies the commands of a batch in order, from where it stands.
+    pub(in crate::client) async fn run_batch<S: StateMachine>(
         &self,
         commands: &[S::Command],
-        outcomes: &mut Vec<Option<S::Response>>,
-    ) -> Result<(), BatchError<S::Response, ClientError>> {
+        mut batch: Batch<S::Response>,
+    ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response, ClientError>> {
         self.inner.has_own_machine.store(true, Ordering::Relaxed);
-        let mut until = self.until();
-        while outcomes.len() < commands.len() {
-            let done = outcomes.len();
-            let round = self.encode_round::<S>(&commands[done..]).map_err(BatchError::unsent)?;
-            let session = self.pooled_session(until).await.map_err(BatchError::unsent)?;
-            let _room = self.room(round.len() as u32, until).await.map_err(BatchError::unsent)?;
+        let ended = self.propose_rounds::<S>(commands, &mut batch).await;
+        batch.finish(ended)
+    }
 
-            let first = Position { session: session.id(), seq: session.at().seq, numbers: None };
-            let results = self.send_batch(Batch::new(round, OnRefusal::Stop), first, until).await;
-            let responses = results.into_iter().map(|result| Ok(self.decode::<S>(result?)?.1));
-            match record_round(outcomes, responses, |error: &ClientError| error.certainty().into()) {
-                Ok(()) => session.renew(),
-                // The rest was certainly not applied, so it can go on in another session.
-                Err(BatchError { unknown: 0, cause: ClientError::SessionOver { .. }, .. }) => session.discard(),
-                Err(error) => return Err(error),
+    async fn propose_rounds<S: StateMachine>(
+        &self,
+        commands: &[S::Command],
+        batch: &mut Batch<S::Response>,
+    ) -> Result<(), ClientError> {
+        while let Some(next) = batch.next_command() {
+            let until = Instant::from_std(batch.timeout().end);
+            let encoded = self.encode_round::<S>(&commands[next..])?;
+            let first = Position::first_of(match batch.session() {
+                Some(session) => session,
+                none => none.insert(self.pooled_session(until).await?),
+            });
+
+            let mut round = batch.begin_round(encoded.len());
+            match self.room(encoded.len() as u32, until).await {
+                Ok(_room) => self.repeat_round(encoded.into(), first, &mut round).await,
+                Err(error) => round.refuse(error),
             }
+            batch.end_round(round, |applied| Some(self.decode::<S>(applied).ok()?.1)).map_err(ClientError::of)?;
 
-            if outcomes.len() > done {
-                until = self.until();
-            } else {
+            if batch.next_command() == Some(next) {
                 pause(until).await;
             }
         }

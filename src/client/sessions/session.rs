@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tonic::{Code, Response};
+use tonic::Code;
 
 use super::calls::OnOverload;
 use super::numbers::{Reservation, SequenceNumbers};
@@ -13,12 +13,9 @@ use super::position::Position;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::config::limits;
-use crate::grpc::detail;
-use crate::node::handle::session_pool::SessionId;
-use crate::proto::{
-    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, ProposeResponse, SessionRefused,
-};
+use crate::proto::{KeepAliveRequest, KeepAliveResponse, ProposeResponse};
 use crate::router::RouterCommand;
+use crate::session::pool::SessionId;
 
 /// Idle sessions are kept alive at least this often, with a margin before they expire.
 const MAX_IDLE: Duration = Duration::from_micros(limits::SESSION_IDLE_US * 4 / 5);
@@ -118,16 +115,7 @@ impl Session {
     /// # Errors
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
-        let session = self.id.index;
-        let founding = self.id.founding;
-        let close = CloseSessionRequest { session, forward: self.client.inner.forward };
-        let client = &self.client;
-        let until = self.client.until();
-        match client.session_call("CloseSession", close, founding, until, OnOverload::Wait).await {
-            // Closed by an earlier attempt, or expired.
-            Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
-            closed => closed.map(|_: Response<CloseSessionResponse>| ()),
-        }
+        self.client.close_session(self.id).await
     }
 
     pub(in crate::client) async fn reserve(&self, count: u64, until: Instant) -> Result<Reservation, ClientError> {

@@ -20,6 +20,8 @@ pub(in crate::client) struct CommandFields {
     pub(in crate::client) session: Option<InSession>,
     pub(in crate::client) timeout_ms: u32,
     pub(in crate::client) forward: bool,
+    /// A single command is not: the client retries it by itself, so it need not wait for an earlier one.
+    pub(in crate::client) is_ordered: bool,
 }
 
 impl CommandFields {
@@ -53,8 +55,7 @@ impl CommandFields {
             });
         }
         item.number(4, self.timeout_ms.into());
-        // Unordered: the client retries each command by itself, so none needs to wait for an earlier one.
-        item.number(5, 1);
+        item.number(5, (!self.is_ordered).into());
         item.number(6, self.forward.into());
     }
 }
@@ -183,7 +184,7 @@ mod tests {
         let mut expected = Vec::new();
         for command in &commands {
             for (session, timeout_ms, forward) in [(None, 1, false), (SESSION, 5000, true)] {
-                let fields = CommandFields { session, timeout_ms, forward };
+                let fields = CommandFields { session, timeout_ms, forward, is_ordered: false };
                 expected.push(ProposeItem {
                     id: items.push(|item| fields.write_router(item, command)),
                     command: Some(command.clone().into()),
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn commands_and_queries_are_decoded_by_prost_with_every_field() {
         let founding = Some(Incarnation([7; 16]));
-        let fields = CommandFields { session: SESSION, timeout_ms: 5000, forward: true };
+        let fields = CommandFields { session: SESSION, timeout_ms: 5000, forward: true, is_ordered: false };
         let mut items = Items::new(5, 0);
         items.push(|item| fields.write_machine(item, &[9; 200], 3, founding));
         let command = SubmitItem {

@@ -11,6 +11,9 @@
 //! No call waits for a stream to open. Calls stay unary until the endpoint has accepted one, or has lowered its limit
 //! as an overloaded node does. From then on they are sent with the request of the next stream. If that is refused, each
 //! is made again as a unary call.
+//!
+//! The commands of small batches share the stream as its ordered items. Once one of them has failed, the node refuses
+//! all later ones, so batches take streams of their own for the rest of its lifetime.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -75,13 +78,14 @@ struct Current {
     ends: Instant,
     calls: usize,
     bytes: usize,
+    takes_ordered: bool,
 }
 
 impl Current {
     /// A node reads on while fewer than [`MAX_STREAM_ITEMS`] calls are in flight, so no call or cancellation waits
     /// behind long polls.
-    fn has_room(&self, bytes: usize) -> bool {
-        self.calls + 1 < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
+    fn has_room(&self, calls: usize, bytes: usize) -> bool {
+        self.calls + calls < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
     }
 }
 
@@ -96,8 +100,8 @@ pub(in crate::client) struct NewCall<'a> {
     pub(in crate::client) until: Instant,
 }
 
-pub(in crate::client) enum Route {
-    Stream(SentCall<MachineResult>),
+pub(in crate::client) enum Route<T = SentCall<MachineResult>> {
+    Stream(T),
     /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
     Unary(Arc<()>),
 }
@@ -115,29 +119,54 @@ impl Lane {
         write: impl FnOnce(&mut FieldWriter<'_>),
     ) -> Route {
         let mut state = lock(&self.state);
-        if let Some(stream) = self.stream_for(&mut state, &call) {
+        if let Some(stream) = self.stream_for(&mut state, &call, 1) {
             return Route::Stream(stream.send(write, call.overdue, call.until));
         }
         Route::Unary(Arc::clone(&state.unary))
+    }
+
+    /// As [`route`](Self::route), for `count` ordered commands. No other item comes between them.
+    pub(in crate::client) fn route_in_order(
+        self: &Arc<Self>,
+        call: NewCall<'_>,
+        count: usize,
+        write: impl Fn(usize, &mut FieldWriter<'_>),
+    ) -> Route<Vec<SentCall<MachineResult>>> {
+        let mut state = lock(&self.state);
+        if state.current.as_ref().is_none_or(|current| current.takes_ordered)
+            && let Some(stream) = self.stream_for(&mut state, &call, count)
+        {
+            let send = |nth| stream.send(|item| write(nth, item), call.overdue, call.until);
+            return Route::Stream((0..count).map(send).collect());
+        }
+        Route::Unary(Arc::clone(&state.unary))
+    }
+
+    /// An ordered command has failed. If its stream has been replaced since, the next one is merely shared less.
+    pub(in crate::client) fn note_broken_order(&self) {
+        if let Some(current) = &mut lock(&self.state).current {
+            current.takes_ordered = false;
+        }
     }
 
     fn stream_for<'s>(
         self: &Arc<Self>,
         state: &'s mut State,
         call: &NewCall<'_>,
+        count: usize,
     ) -> Option<&'s CallStream<MachineResult>> {
         if call.payload > MAX_PAYLOAD {
             return None;
         }
 
-        let bytes = call.payload + ITEM_OVERHEAD;
+        let bytes = call.payload + count * ITEM_OVERHEAD;
         // The timer does not run while its runtime rests, and the node may have given up the stream since.
         state.retire_if_old();
         match &state.current {
             None if Arc::strong_count(&state.unary) == 1 => return None,
             // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
             Some(current) if !current.stream.is_open() => return None,
-            Some(current) if current.has_room(bytes) => {}
+            Some(current) if current.has_room(count, bytes) => {}
             Some(full) => {
                 state.is_supported |= full.stream.is_accepted();
                 self.open_stream(state, call);
@@ -151,7 +180,7 @@ impl Lane {
             return None;
         }
 
-        current.calls += 1;
+        current.calls += count;
         current.bytes += bytes;
         Some(&current.stream)
     }
@@ -161,7 +190,7 @@ impl Lane {
         let reader = MachineOutcomes::default();
         let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
         let ends = Instant::now() + LIFETIME;
-        state.current = Some(Current { stream, ends, calls: 0, bytes: 0 });
+        state.current = Some(Current { stream, ends, calls: 0, bytes: 0, takes_ordered: true });
         // The timer must not keep the stream of a link that was dropped.
         let lane = Arc::downgrade(self);
         tokio::spawn(async move {

@@ -1,17 +1,19 @@
-//! [`RaftNode::propose_batch`]: many commands, each exactly once and in order. It sends [rounds](super::rounds).
+//! [`RaftNode::propose_batch`]: many commands, each exactly once and in order.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::once::first_of;
 use super::pipeline::PipelineTicket;
-use super::rounds::{BatchError, next_round, record_round};
-use super::session::{Attempts, PAUSE};
+use super::session::{start_timeout, until};
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::config::limits::MAX_FORWARD_BYTES;
-use crate::error::{Certainty, ProposeError, SessionRefusal};
+use crate::error::ProposeError;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::envelope::InSession;
+use crate::session::batch::{BatchError, next_round};
+use crate::session::{Batch, Cure, Failure, Round, Step, Timeout};
 use crate::state_machine::{CommandError, StateMachine};
 
 /// The [kind](StateMachine::command_kind) and the payload of a command.
@@ -41,7 +43,8 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// The batch stops at the first command that is refused or whose outcome stays unknown, and [`BatchError`] says
-    /// how far it got. A rejection by the state machine is a response, and stops nothing.
+    /// how far it got. [`resume_batch`](Self::resume_batch) goes on from there. A rejection by the state machine is a
+    /// response, and stops nothing.
     pub async fn propose_batch(
         &self,
         commands: Vec<S::Command>,
@@ -58,35 +61,62 @@ impl<S: StateMachine> RaftNode<S> {
         commands: Vec<S::Command>,
         timeout: Duration,
     ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response>> {
-        let mut outcomes = Vec::with_capacity(commands.len());
-        match self.propose_rounds(commands, timeout, &mut outcomes).await {
-            Ok(()) => Ok(outcomes),
-            Err(error) => Err(BatchError { outcomes, ..error }),
-        }
+        let mut batch = Batch::new(commands.len(), start_timeout(timeout));
+        let ended = self.propose_rounds(commands, &mut batch).await;
+        batch.finish(ended)
+    }
+
+    /// Continues a batch that has stopped, with the same timeout. Pass all its commands again, and its error. No
+    /// command is applied twice, and the result covers the whole batch, also the commands whose outcome was unknown.
+    ///
+    /// The call works at any node of the cluster. The error keeps the batch's session, which expires after ten idle
+    /// minutes. If you drop the future, the batch cannot be resumed again.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let commands = vec![("colour".to_owned(), "red".to_owned()); 1000];
+    /// let outcomes = match node.propose_batch(commands.clone()).await {
+    ///     Err(stopped) => node.resume_batch(commands, stopped).await?,
+    ///     Ok(outcomes) => outcomes,
+    /// };
+    /// assert_eq!(outcomes.len(), 1000);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// As `propose_batch`, and the new error can be resumed too. Once its cause is [`ProposeError::Session`], the
+    /// session has ended, and the unknown outcomes stay unknown. The cause is `Invalid` if the number of commands
+    /// differs, or if a clone of the error was resumed before.
+    pub async fn resume_batch(
+        &self,
+        commands: Vec<S::Command>,
+        stopped: BatchError<S::Response>,
+    ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response>> {
+        let mut batch = Batch::resume(commands.len(), stopped, Instant::now())?;
+        let ended = self.propose_rounds(commands, &mut batch).await;
+        batch.finish(ended)
     }
 
     async fn propose_rounds(
         &self,
         commands: Vec<S::Command>,
-        timeout: Duration,
-        outcomes: &mut Vec<Option<S::Response>>,
-    ) -> Result<(), BatchError<S::Response>> {
-        let mut attempts = Attempts::new(timeout, true);
-        while outcomes.len() < commands.len() {
-            let session = self.pooled_session(&attempts).await.map_err(BatchError::unsent)?;
-            let round = self.encode_round(session.at(), &commands[outcomes.len()..]).map_err(BatchError::unsent)?;
-            let results = self.repeat_round(&round, &mut attempts, timeout).await;
+        batch: &mut Batch<S::Response>,
+    ) -> Result<(), ProposeError> {
+        while let Some(next) = batch.next_command() {
+            let timeout = batch.timeout();
+            let session = match batch.session() {
+                Some(session) => session,
+                none => none.insert(self.pooled_session(timeout).await?),
+            };
+            let encoded = self.encode_round(first_of(session), &commands[next..])?;
 
-            match record_round(outcomes, results.into_iter(), ProposeError::certainty_of_attempt) {
-                Ok(()) => session.renew(),
-                // The rest was certainly not applied, so it can go on in another session.
-                Err(BatchError {
-                    unknown: 0,
-                    cause: ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }),
-                    ..
-                }) => session.discard(),
-                Err(error) => return Err(error),
-            }
+            let mut round = batch.begin_round(encoded.len());
+            self.repeat_round(&encoded, &mut round).await;
+            batch.end_round(round, Some).map_err(|failed| match failed.last.cure {
+                // Its certainty is `Unknown` too, and it says that resuming is useless.
+                Cure::NewSession => failed.last.error,
+                _ => failed.into_error(),
+            })?;
         }
         Ok(())
     }
@@ -98,62 +128,40 @@ impl<S: StateMachine> RaftNode<S> {
         next_round(encoded, |(_, payload): &Encoded| payload.len(), MAX_FORWARD_BYTES)
     }
 
-    /// Sends a round until all its commands are applied, or the first open one has failed for good. Returns for each
-    /// command what all attempts together have shown.
-    async fn repeat_round(
-        &self,
-        round: &[Encoded],
-        attempts: &mut Attempts,
-        timeout: Duration,
-    ) -> Vec<Result<S::Response, ProposeError>> {
-        let mut results: Vec<_> = round.iter().map(|_| Err(ProposeError::Deadline)).collect();
-        let mut open = 0;
-        let mut backlog_end = 0;
+    /// Sends a round until it has ended.
+    async fn repeat_round(&self, commands: &[Encoded], round: &mut Round<S::Response, ProposeError>) {
+        let judge = |error| match error {
+            // The commands before it have taken its time, or the leader has changed under them.
+            ProposeError::Deadline | ProposeError::Overtaking => Failure::at_node(error, true),
+            error => self.judge(error, true),
+        };
+
         loop {
-            let mut failure = None;
-            let applied_before = self.applied_index();
-            let replies = self.attempt_round(&round[open..], attempts).await;
-            for (result, reply) in results[open..].iter_mut().zip(replies) {
-                if failure.is_none() && Known::of(result).max(Known::of(&reply)) < Known::Applied {
-                    failure = reply.as_ref().err().cloned();
+            let now = Instant::now();
+            round.note_applied(self.applied_index(), now);
+            match round.next(now) {
+                Step::Send(open) => {
+                    let replies = self.attempt_round(&commands[open], round.timeout()).await;
+                    round.record(replies.into_iter().map(|reply| reply.map_err(judge)));
                 }
-                if Known::of(&reply) >= Known::of(result) {
-                    *result = reply;
-                }
-            }
-
-            let applied = results[open..].iter().take_while(|result| Known::of(result) >= Known::Applied).count();
-            // A repeat is answered only behind the earlier attempt's commands, so their application is progress too.
-            let clears_backlog = applied_before < backlog_end.min(self.applied_index());
-            if applied > 0 || clears_backlog {
-                *attempts = Attempts::new(timeout, true);
-            }
-            if applied > 0 {
-                open += applied;
-                backlog_end = self.context().commit_index();
-            }
-
-            let pause = failure.and_then(|error| match error {
-                // The commands before it have taken its time, or the leader has changed under them.
-                ProposeError::Deadline | ProposeError::Overtaking => Some(PAUSE),
-                error => self.pause_after(&error, true),
-            });
-            match pause.filter(|pause| *pause < attempts.left()) {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => return results,
+                Step::Wait(pause) if pause < round.timeout().left(now) => tokio::time::sleep(pause).await,
+                Step::Wait(_) | Step::Done => return,
             }
         }
     }
 
     /// Sends commands once. Each attempt has a pipeline of its own, since a failure breaks it.
-    async fn attempt_round(&self, commands: &[Encoded], attempts: &Attempts) -> Vec<Result<S::Response, ProposeError>> {
+    async fn attempt_round(&self, commands: &[Encoded], timeout: Timeout) -> Vec<Result<S::Response, ProposeError>> {
         let known = self.term_and_leader();
         let (pipeline, mut outcomes) = self.pipeline();
         let mut received = Vec::with_capacity(commands.len());
         let attempt = async {
             let mut at = PipelineTicket::default();
             for (kind, payload) in commands {
-                pipeline.untyped.submit(at, *kind, Ok(payload.clone()), attempts.options(), true).await;
+                pipeline
+                    .untyped
+                    .submit(at, *kind, Ok(payload.clone()), until(timeout, Instant::now(), true), true)
+                    .await;
                 at.ticket += 1;
             }
             while received.len() < commands.len() {
@@ -169,25 +177,5 @@ impl<S: StateMachine> RaftNode<S> {
             replies[ticket as usize] = reply;
         }
         replies
-    }
-}
-
-/// What an attempt shows of its command. A later attempt that shows less changes nothing.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Known {
-    Refused,
-    MaybeApplied,
-    Applied,
-    Response,
-}
-
-impl Known {
-    fn of<R>(result: &Result<R, ProposeError>) -> Self {
-        match result.as_ref().map_err(ProposeError::certainty_of_attempt) {
-            Err(Certainty::NotApplied) => Self::Refused,
-            Err(Certainty::Unknown) => Self::MaybeApplied,
-            Err(Certainty::Applied) => Self::Applied,
-            Ok(_) => Self::Response,
-        }
     }
 }

@@ -1,13 +1,14 @@
 //! [`RaftNode::propose_once`]: exactly once, without a session of the caller's.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::session::Attempts;
-use super::session_pool::{PooledSession, Turn};
+use super::session::{start_timeout, until};
 use super::{DEFAULT_DEADLINE, RaftNode};
-use crate::error::{Certainty, ProposeError, SessionRefusal, WaitError};
-use crate::node::proposal::envelope::reseal;
+use crate::error::{Certainty, ProposeError, WaitError};
+use crate::node::proposal::envelope::{InSession, reseal};
 use crate::node::proposal::system_entry::SystemEntry;
+use crate::session::pool::{PooledSession, Turn};
+use crate::session::{Cure, Round, Timeout};
 use crate::state_machine::StateMachine;
 
 /// # Exactly once
@@ -56,51 +57,45 @@ impl<S: StateMachine> RaftNode<S> {
         command: S::Command,
         deadline: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let mut attempts = Attempts::new(deadline, true);
-        let mut session = self.pooled_session(&attempts).await?;
+        let timeout = start_timeout(deadline);
+        let mut session = self.pooled_session(timeout).await?;
 
         let kind = S::command_kind(&command);
-        let mut payload = self.encode(Some(session.at()), &command)?;
+        let mut payload = self.encode(Some(first_of(&session)), &command)?;
         // The command's memory is freed fastest now, by the thread that has allocated it.
         drop(command);
 
         loop {
-            let error = match self.repeat_command(kind, &payload, &mut attempts).await {
-                Ok(response) => {
-                    session.renew();
-                    return Ok(response);
-                }
-                Err(error) => error,
-            };
-
-            if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) = error {
-                session.discard();
-                if attempts.unknown.is_none() {
-                    session = Box::pin(self.pooled_session(&attempts)).await?;
-                    payload = reseal(session.at(), &payload)?;
-                    continue;
-                }
+            let mut round = Round::single(timeout);
+            if let Some(response) = self.repeat_command(kind, &payload, &mut round, true).await {
+                session.renew();
+                return Ok(response);
             }
 
-            // A refusal says nothing about an earlier attempt.
-            let is_refusal = error.certainty_of_attempt() == Certainty::NotApplied;
-            return Err(attempts.unknown.filter(|_| is_refusal).unwrap_or(error));
+            session.end_round(&round);
+            if !round.needs_new_session() {
+                return Err(round.failure(0).into_error());
+            }
+            drop(session);
+            session = Box::pin(self.pooled_session(timeout)).await?;
+            payload = reseal(first_of(&session), &payload)?;
         }
     }
 
     /// Takes a session, and waits until this node has applied its opening. The rare steps are boxed, since they would
     /// make the future of every call large.
-    pub(super) async fn pooled_session(&self, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
-        let turn = self.inner.sessions.turn(|| attempts.left()).await.ok_or(ProposeError::Deadline)?;
+    pub(super) async fn pooled_session(&self, timeout: Timeout) -> Result<PooledSession, ProposeError> {
+        let left = || timeout.left(Instant::now());
+        let turn = self.inner.sessions.turn(left).await.ok_or(ProposeError::Deadline)?;
         let session = match turn.try_take() {
             Ok(idle) => idle,
-            Err(turn) => Box::pin(self.open_pooled_session(turn, attempts)).await?,
+            Err(turn) => Box::pin(self.open_pooled_session(turn, timeout)).await?,
         };
 
         // A follower that has just started may not know yet which commands the cluster's version allows.
-        let opened_at = session.at().session;
+        let opened_at = session.id().index;
         if self.applied_index() < opened_at {
-            Box::pin(self.wait_applied(opened_at, attempts.left())).await.map_err(|error| match error {
+            Box::pin(self.wait_applied(opened_at, left())).await.map_err(|error| match error {
                 WaitError::Deadline { .. } => ProposeError::Deadline,
                 WaitError::Stopped => ProposeError::ShuttingDown,
             })?;
@@ -108,22 +103,30 @@ impl<S: StateMachine> RaftNode<S> {
         Ok(session)
     }
 
-    async fn open_pooled_session(&self, turn: Turn, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
+    async fn open_pooled_session(&self, turn: Turn, timeout: Timeout) -> Result<PooledSession, ProposeError> {
         // The command has not been sent, whatever became of an entry that opens a session.
         let mut refusal = ProposeError::Deadline;
         let open = || {
             let known = self.term_and_leader();
-            let opened = self.submit_system(SystemEntry::OpenSession, attempts.options());
+            let opened = self.submit_system(SystemEntry::OpenSession, until(timeout, Instant::now(), true));
             self.unless_leader_is_replaced(known, opened)
         };
         let pause_after = |error: &ProposeError| {
             if error.certainty() == Certainty::NotApplied {
                 refusal = error.clone();
             }
-            self.pause_after(error, true)
+            match self.judge(error.clone(), true).cure {
+                Cure::Repeat(pause) => Some(pause),
+                Cure::NewSession | Cure::None => None,
+            }
         };
 
         let opening = turn.open(open, pause_after);
-        tokio::time::timeout(attempts.left(), opening).await.unwrap_or(Err(refusal))
+        tokio::time::timeout(timeout.left(Instant::now()), opening).await.unwrap_or(Err(refusal))
     }
+}
+
+/// The session fields of a pooled session's first open command.
+pub(super) fn first_of(session: &PooledSession) -> InSession {
+    InSession { session: session.id().index, seq: session.first(), floor: session.first() }
 }

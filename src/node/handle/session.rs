@@ -14,11 +14,12 @@ use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::system_entry::SystemEntry;
+use crate::session::{Failure, Round, Step, Timeout};
 use crate::state_machine::{ResponseKind, StateMachine};
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
-/// Pause between two attempts at one command.
-pub(super) const PAUSE: Duration = Duration::from_millis(10);
+/// Pause between two attempts at opening a session.
+const PAUSE: Duration = Duration::from_millis(10);
 /// How long a former leader's answer is awaited once another leader is known. One that has handed over still answers,
 /// and the cluster may not have stored that response.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
@@ -173,32 +174,32 @@ impl<S> RaftNode<S> {
         Session { node: self.clone(), id: session, next, is_resumed: true }
     }
 
-    /// Sends an encoded command of a session until its outcome is known. The error is that of the last attempt.
+    /// Sends an encoded command of a session until it has its response, or its round has ended.
     pub(super) async fn repeat_command(
         &self,
         kind: usize,
         payload: &Bytes,
-        attempts: &mut Attempts,
-    ) -> Result<S::Response, ProposeError>
+        round: &mut Round<!, ProposeError>,
+        forward: bool,
+    ) -> Option<S::Response>
     where
         S: StateMachine,
     {
         loop {
-            let known = self.term_and_leader();
-            let timer = self.context().time_proposal(kind);
-            let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
-            let error = match self.unless_leader_is_replaced(known, attempt).await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-
-            if error.certainty_of_attempt() == Certainty::Unknown {
-                attempts.unknown = Some(error.clone());
-            }
-            let pause = self.pause_after(&error, attempts.forward);
-            match pause.filter(|pause| *pause < attempts.left()) {
-                Some(pause) => rare_sleep(pause).await,
-                None => return Err(error),
+            let now = Instant::now();
+            match round.next(now) {
+                Step::Send(_) => {
+                    let known = self.term_and_leader();
+                    let timer = self.context().time_proposal(kind);
+                    let options = until(round.timeout(), now, forward);
+                    let attempt = self.propose_encoded(timer, Ok(payload.clone()), options);
+                    match self.unless_leader_is_replaced(known, attempt).await {
+                        Ok(response) => return Some(response),
+                        Err(error) => round.record([Err(self.judge(error, forward))]),
+                    }
+                }
+                Step::Wait(pause) if pause < round.timeout().left(now) => rare_sleep(pause).await,
+                Step::Wait(_) | Step::Done => return None,
             }
         }
     }
@@ -231,20 +232,16 @@ impl<S> RaftNode<S> {
         }
     }
 
-    /// How long to wait before the next attempt at this node; `None` if it would be useless.
-    pub(super) fn pause_after(&self, error: &ProposeError, forward: bool) -> Option<Duration> {
-        match error {
-            ProposeError::Unknown { .. } => Some(PAUSE),
-            ProposeError::Overloaded { retry_after_ms, .. } => Some(Duration::from_millis(*retry_after_ms)),
+    /// What an error of an attempt at this node shows.
+    pub(super) fn judge(&self, error: ProposeError, forward: bool) -> Failure<ProposeError> {
+        let may_pass = match &error {
             // This node may lead again, or reach the leader by then.
-            ProposeError::NotLeader(hint) => {
-                let elsewhere = hint.node.is_some_and(|node| node != self.id());
-                (forward || !elsewhere).then_some(PAUSE)
-            }
+            ProposeError::NotLeader(hint) => forward || hint.node.is_none_or(|node| node == self.id()),
             // If this node runs, the refusal is that of a leader, which will be replaced.
-            ProposeError::ShuttingDown | ProposeError::Failed(_) => (forward && self.is_running()).then_some(PAUSE),
-            _ => None,
-        }
+            ProposeError::ShuttingDown | ProposeError::Failed(_) => forward && self.is_running(),
+            _ => false,
+        };
+        Failure::at_node(error, may_pass)
     }
 
     fn is_running(&self) -> bool {
@@ -274,27 +271,13 @@ pub(super) async fn other_leader(context: &NodeContext, known: (Term, Option<Nod
     }
 }
 
-/// What the attempts of one call have in common.
-pub(super) struct Attempts {
-    end: Instant,
-    forward: bool,
-    /// The error of the last attempt whose outcome is unknown.
-    pub(super) unknown: Option<ProposeError>,
+pub(super) fn start_timeout(length: Duration) -> Timeout {
+    Timeout::new(Instant::now(), length.min(FOREVER))
 }
 
-impl Attempts {
-    pub(super) fn new(timeout: Duration, forward: bool) -> Self {
-        Self { end: Instant::now() + timeout.min(FOREVER), forward, unknown: None }
-    }
-
-    pub(super) fn left(&self) -> Duration {
-        self.end.saturating_duration_since(Instant::now())
-    }
-
-    /// The options of the next attempt.
-    pub(super) fn options(&self) -> ProposeOptions {
-        ProposeOptions { deadline: Some(self.left()), forward: self.forward }
-    }
+/// The options of an attempt that has the rest of the timeout.
+pub(super) fn until(timeout: Timeout, now: Instant, forward: bool) -> ProposeOptions {
+    ProposeOptions { deadline: Some(timeout.left(now)), forward }
 }
 
 /// A session that sends one command at a time, each until its outcome is known.
@@ -365,28 +348,20 @@ impl<S: StateMachine> Session<S> {
         // Earlier commands have their outcome, or were given up.
         let at = InSession { session: self.id, seq, floor: seq };
 
-        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let mut attempts = Attempts::new(timeout, options.forward);
-        let result = match self.node.encode(Some(at), &command) {
+        let timeout = start_timeout(options.deadline.unwrap_or(DEFAULT_DEADLINE));
+        let mut round = Round::single(timeout).resumed(self.is_resumed.into());
+        match self.node.encode(Some(at), &command) {
             Ok(payload) => {
                 let kind = S::command_kind(&command);
-                self.node.repeat_command(kind, &payload, &mut attempts).await
+                if let Some(response) = self.node.repeat_command(kind, &payload, &mut round, options.forward).await {
+                    return Ok(response);
+                }
             }
-            Err(error) => Err(error.into()),
-        };
+            Err(error) => round.refuse(error.into()),
+        }
 
-        let unknown = self.is_resumed || attempts.unknown.is_some();
-        result.map_err(|cause| SessionError { seq, certainty: certainty(&cause, unknown), cause })
-    }
-}
-
-/// The certainty of a command whose last attempt failed. `unknown`: whether an earlier attempt may have been applied,
-/// of which a refusal tells nothing.
-fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
-    match last {
-        ProposeError::AnswerNotKept => Certainty::Applied,
-        _ if unknown => Certainty::Unknown,
-        _ => last.certainty_of_attempt(),
+        let failed = round.failure(0);
+        Err(SessionError { seq, certainty: failed.certainty(), cause: failed.last.error })
     }
 }
 
@@ -404,11 +379,11 @@ pub struct SessionError {
     pub cause: ProposeError,
 }
 
+#[cfg(feature = "testing")]
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[cfg(feature = "testing")]
     #[tokio::test]
     async fn opening_a_session_waits_for_a_leader() {
         let cluster = crate::testing::TestCluster::start(3, |_| DefaultStateMachine::new()).await;
@@ -418,16 +393,5 @@ mod tests {
         assert!(tokio::time::timeout(10 * PAUSE, &mut opening).await.is_err());
         cluster.heal();
         opening.await.expect("opened");
-    }
-
-    #[test]
-    fn a_refusal_after_an_unknown_outcome_does_not_make_it_certain() {
-        let unknown = ProposeError::Unknown { index: 5, term: 2 };
-        let refused = ProposeError::Session(crate::SessionRefusal::Expired);
-        assert_eq!(certainty(&refused, false), Certainty::NotApplied);
-        assert_eq!(certainty(&refused, true), Certainty::Unknown);
-        assert_eq!(certainty(&unknown, true), Certainty::Unknown);
-        let applied = ProposeError::AnswerNotKept;
-        assert_eq!(certainty(&applied, true), Certainty::Applied);
     }
 }

@@ -1,8 +1,13 @@
-//! Clients that send commands in sessions and repeat them, before and after an answer, at the same node
-//! and at others. Each command must be applied at most once, and all answers to it must be equal. Half of them may send
-//! the rounds of batches.
+//! Clients that send commands in sessions and repeat them. Each command must be applied at most once, and all answers
+//! to it must be equal.
+//!
+//! Half of them run the product's [rounds]. The others number their commands themselves, as users of `propose_in` do,
+//! and repeat them at random: before and after an answer, at the same node and at others.
+
+mod rounds;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -15,12 +20,13 @@ use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::sim::checker::Answer;
-use crate::sim::invariants::{Invariants, SESSION_LIMITS};
+use crate::sim::invariants::Invariants;
 use crate::sim::limits::Limits;
 use crate::sim::workload::Workload;
 use crate::state_machine::StateMachine;
 use crate::types::random::Random;
 use crate::types::{EntryKind, LogIndex, Micros, NodeId};
+use rounds::Call;
 
 /// More than the session limit, so that some are refused.
 const CLIENTS: usize = 4;
@@ -38,6 +44,8 @@ struct Attempt<R> {
     id: u64,
     session: LogIndex,
     seq: u64,
+    /// The client whose round waits for it.
+    awaited_by: Option<usize>,
 }
 
 /// A command as an attempt carries it.
@@ -71,6 +79,7 @@ struct Client<C> {
     /// A command that the client has forgotten and that may still arrive.
     late: Option<Encoded>,
     quiet_until: Micros,
+    call: Option<Call>,
 }
 
 /// All clients with sessions.
@@ -82,15 +91,17 @@ pub(crate) struct SessionClients<W: Workload> {
     next_id: u64,
     /// Commands that were answered.
     pub(crate) acked: u64,
-    /// Whether half of the clients send batches.
+    /// What rounds take for the time 0. Only differences from it matter.
+    epoch: Instant,
+    /// Whether rounds may have several commands.
     sends_batches: bool,
-    /// The rounds of batches that were applied whole.
+    /// The rounds that were applied whole.
     pub(crate) rounds: u64,
 }
 
 impl<W: Workload> SessionClients<W> {
     pub(super) fn new(seed: u64, sends_batches: bool) -> Self {
-        let client = || Client { session: None, next: 1, sent: Vec::new(), late: None, quiet_until: 0 };
+        let client = || Client { session: None, next: 1, sent: Vec::new(), late: None, quiet_until: 0, call: None };
         Self {
             clients: (0..CLIENTS).map(|_| client()).collect(),
             attempts: Vec::new(),
@@ -98,6 +109,7 @@ impl<W: Workload> SessionClients<W> {
             random: Random::named(seed, "sessions", 0),
             next_id: FIRST_ID,
             acked: 0,
+            epoch: Instant::now(),
             sends_batches,
             rounds: 0,
         }
@@ -122,7 +134,7 @@ impl<W: Workload> SessionClients<W> {
         (life, deadline): (u64, Micros),
         route: Route,
         Encoded { id, at, payload }: Encoded,
-    ) {
+    ) -> &mut Attempt<Response<W>> {
         invariants.attempt(id);
         let (reply, answer) = oneshot::channel();
         let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
@@ -130,13 +142,14 @@ impl<W: Workload> SessionClients<W> {
         route.set_on(&mut proposal);
         context.inbox.propose(proposal);
 
-        self.attempts.push(Attempt {
+        self.attempts.push_mut(Attempt {
             request: Request { node: context.me.node, life, deadline, answer },
             route,
             id,
             session: at.session,
             seq: at.seq,
-        });
+            awaited_by: None,
+        })
     }
 
     pub(super) fn died(&mut self, node: NodeId, life: u64) {
@@ -184,7 +197,10 @@ impl<W: Workload> Clients<W> {
             // Commands that are still pending must not take effect after this.
             let entry = SystemEntry::CloseSession(session);
             drop(put_system(context, entry, deadline, route));
-            client.leave();
+            // A round learns of this only from a refusal.
+            if !runs_rounds(nth) {
+                client.leave();
+            }
             return Ok(());
         }
         if sessions.random.chance(30) {
@@ -199,8 +215,8 @@ impl<W: Workload> Clients<W> {
             return Ok(());
         }
 
-        if nth < CLIENTS / 2 && sessions.sends_batches {
-            return self.send_round(nth, workload, invariants, context, (life, deadline), route);
+        if runs_rounds(nth) {
+            return self.step_round(nth, workload, invariants, (context, life), (now, local), route);
         }
 
         let newest = sessions.next_id;
@@ -213,39 +229,6 @@ impl<W: Workload> Clients<W> {
         let client = &self.sessions.clients[nth];
         if let Some(encoded) = client.payload(workload, &client.sent[sent], client.sent[0].seq)? {
             self.sessions.put(invariants, context, (life, deadline), route, encoded);
-        }
-        Ok(())
-    }
-
-    /// Attempts a round as `propose_batch` does: from its first open command on, in a new pipeline.
-    fn send_round(
-        &mut self,
-        nth: usize,
-        workload: &W,
-        invariants: &mut Invariants,
-        context: &Arc<NodeContext>,
-        (life, deadline): (u64, Micros),
-        route: Route,
-    ) -> Result<(), String> {
-        let sent = &mut self.sessions.clients[nth].sent;
-        if sent.iter().all(|sent| sent.answered.is_some()) {
-            self.sessions.rounds += u64::from(!sent.is_empty());
-            sent.clear();
-            let first = self.sessions.next_id + 1;
-            for _ in 0..=self.runs.below(SESSION_LIMITS.window) {
-                self.add_command(nth, workload, invariants)?;
-            }
-            self.order.note_round(first..=self.sessions.next_id);
-        }
-
-        let pipeline = self.pipelines.open();
-        let client = &self.sessions.clients[nth];
-        for sent in client.sent.iter().skip_while(|sent| sent.answered.is_some()) {
-            let Some(Encoded { id, at, payload }) = client.payload(workload, sent, client.sent[0].seq)? else { break };
-            invariants.attempt(id);
-            let answer = self.pipelines.submit(&pipeline, context, payload, deadline, route);
-            let request = Request { node: context.me.node, life, deadline, answer };
-            self.sessions.attempts.push(Attempt { request, route, id, session: at.session, seq: at.seq });
         }
         Ok(())
     }
@@ -318,6 +301,9 @@ impl<W: Workload> Clients<W> {
                 Err((Certainty::Unknown, _)) => self.order.lose(one.id),
                 Err((Certainty::Applied, _)) => {}
             }
+            if let Some(call) = one.awaited_by.and_then(|nth| self.sessions.clients[nth].call.as_mut()) {
+                call.reply(one.seq, &answer);
+            }
             self.check_attempt(workload, invariants, &one, answer)?;
         }
         Ok(reads)
@@ -332,19 +318,20 @@ impl<W: Workload> Clients<W> {
     ) -> Result<(), String> {
         let session = one.session;
         let seq = one.seq;
-        let Some(client) = self.sessions.clients.iter_mut().find(|client| client.session == Some(session)) else {
+        let Some(nth) = self.sessions.clients.iter().position(|client| client.session == Some(session)) else {
             // The client has left the session.
             return Ok(());
         };
 
+        let client = &mut self.sessions.clients[nth];
         let sent = client.sent.iter_mut().find(|sent| sent.seq == seq);
         let response = match outcome_of(answer, sent.is_some(), session, invariants)? {
             AttemptOutcome::Applied(response) => response,
-            AttemptOutcome::Expired => {
+            AttemptOutcome::Expired if !runs_rounds(nth) => {
                 client.leave();
                 return Ok(());
             }
-            AttemptOutcome::Unknown => return Ok(()),
+            AttemptOutcome::Expired | AttemptOutcome::Unknown => return Ok(()),
         };
 
         let Some(sent) = sent else { return Ok(()) };
@@ -380,6 +367,10 @@ impl<W: Workload> Clients<W> {
         self.floor = self.floor.max(position);
         Ok(())
     }
+}
+
+fn runs_rounds(client: usize) -> bool {
+    client < CLIENTS / 2
 }
 
 /// What an answer says about its command.

@@ -10,7 +10,7 @@ pub(super) mod histories;
 pub(super) mod load;
 pub(super) mod members;
 mod query_errors;
-mod replies;
+pub(super) mod replies;
 pub(super) mod retries;
 pub(super) mod silence;
 pub(super) mod watches;

@@ -18,7 +18,7 @@ use crate::support::scripted::{Scripted, with_detail};
 use table::{Reply, Script, Way, commands, variant};
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-pub(super) struct Echo;
+struct Echo;
 
 impl SerdeStateMachine for Echo {
     type Command = u64;
@@ -51,7 +51,7 @@ fn outcome(reply: Reply) -> Result<Vec<u8>, Status> {
 }
 
 /// The outcome of an item of a stream.
-pub(super) fn item_outcome(id: u64, result: Result<Vec<u8>, Status>) -> CallOutcome {
+pub(crate) fn item_outcome(id: u64, result: Result<Vec<u8>, Status>) -> CallOutcome {
     let failure = result.as_ref().err().map(|status| CallFailure {
         code: status.code().into(),
         message: status.message().to_owned(),

@@ -1,6 +1,8 @@
 //! The services for any state machine.
 
 #[cfg(feature = "testing")]
+mod batches;
+#[cfg(feature = "testing")]
 mod budget;
 #[cfg(feature = "testing")]
 pub(super) mod commands;

@@ -11,9 +11,10 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::failure::AttemptError;
+use super::round::Round;
 use crate::concurrency::lock;
-use crate::config::limits::{SESSION_IDLE_US, SESSION_WINDOW};
-use crate::node::proposal::envelope::InSession;
+use crate::config::limits::SESSION_IDLE_US;
 use crate::types::{Incarnation, LogIndex};
 
 /// The sessions of one pool. The cluster's limit is shared by all nodes and clients, so further calls wait.
@@ -52,11 +53,11 @@ pub(crate) struct SessionPool {
     steps: RandomState,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct OpenSession {
     id: SessionId,
-    /// The first number of its current or last call.
-    seq: u64,
+    /// No higher number has been sent. A command with a lower one would pass for a repetition.
+    highest: u64,
     /// The cluster has seen the session at this time or later.
     renewed: Instant,
 }
@@ -65,6 +66,7 @@ struct OpenSession {
 #[derive(Debug)]
 pub(crate) struct Turn {
     pool: Arc<SessionPool>,
+    has_ended: bool,
 }
 
 /// A session that is lent with one window of numbers. It returns to its pool when it is dropped.
@@ -72,9 +74,10 @@ pub(crate) struct Turn {
 pub(crate) struct PooledSession {
     /// It ends after the session has returned, so that the next call finds that.
     turn: Turn,
-    /// `None` once it is discarded.
-    session: Option<OpenSession>,
-    at: InSession,
+    session: OpenSession,
+    is_discarded: bool,
+    /// The number of the first open command, which is also the floor.
+    first: u64,
     lent: Instant,
 }
 
@@ -97,14 +100,23 @@ impl SessionPool {
             let permit = tokio::time::timeout(left(), self.turns.acquire()).await.ok()?;
             permit.expect("it is never closed").forget();
         }
-        Some(Turn { pool: Arc::clone(self) })
+        Some(Turn { pool: Arc::clone(self), has_ended: false })
     }
 
     /// Takes the session that `permit` stands for, and drops it if it is too old or its numbers are used up.
     fn pop_idle(&self, permit: SemaphorePermit<'_>, now: Instant) -> Option<OpenSession> {
         permit.forget();
         let session = lock(&self.idle).pop()?;
-        (now - session.renewed < MAX_IDLE && session.seq < u64::MAX / 2).then_some(session)
+        (now - session.renewed < MAX_IDLE && session.highest < u64::MAX / 2).then_some(session)
+    }
+
+    /// Removes the idle sessions, and returns each with a time at which the cluster had it.
+    pub(crate) fn take_idle(&self) -> Vec<(SessionId, Instant)> {
+        let take = || {
+            self.idle_permits.try_acquire().ok()?.forget();
+            lock(&self.idle).pop()
+        };
+        std::iter::from_fn(take).map(|session| (session.id, session.renewed)).collect()
     }
 }
 
@@ -163,19 +175,20 @@ impl Turn {
     }
 
     fn lend(self, mut session: OpenSession, lent: Instant) -> PooledSession {
-        session.seq += SESSION_WINDOW + self.pool.steps.hash_one(session.seq) % MAX_STEP;
-        PooledSession {
-            turn: self,
-            at: InSession { session: session.id.index, seq: session.seq, floor: session.seq },
-            session: Some(session),
-            lent,
+        session.highest += 1 + self.pool.steps.hash_one(session.highest) % MAX_STEP;
+        PooledSession { turn: self, session, is_discarded: false, first: session.highest, lent }
+    }
+
+    fn end(&mut self) {
+        if !std::mem::replace(&mut self.has_ended, true) {
+            self.pool.turns.add_permits(1);
         }
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.pool.turns.add_permits(1);
+        self.end();
     }
 }
 
@@ -185,56 +198,57 @@ impl OpenSession {
             id,
             // A cluster that was restored or founded anew may give the same ID to another client. With a random start,
             // one of the two is refused, and neither takes the other's response for its own.
-            seq: RandomState::new().hash_one(id) >> 32,
+            highest: RandomState::new().hash_one(id) >> 32,
             renewed,
         }
     }
 }
 
 impl PooledSession {
-    /// The session fields of the first command.
-    pub(crate) fn at(&self) -> InSession {
-        self.at
-    }
-
-    /// Returns the session after its command was answered, which has put off its expiry.
-    pub(crate) fn renew(mut self) {
-        if let Some(session) = &mut self.session {
-            session.renewed = self.lent;
-        }
-    }
-
-    /// Forgets a session that the cluster refuses. The idle ones are most likely gone too.
-    pub(crate) fn discard(mut self) {
-        self.session = None;
-        let pool = &self.turn.pool;
-        while let Ok(permit) = pool.idle_permits.try_acquire() {
-            permit.forget();
-            lock(&pool.idle).pop();
-        }
-    }
-}
-
-#[cfg(feature = "client")]
-impl SessionPool {
-    /// The idle sessions, each with a time at which the cluster had it.
-    pub(crate) fn idle_sessions(&self) -> Vec<(SessionId, Instant)> {
-        let idle = lock(&self.idle);
-        idle.iter().map(|session| (session.id, session.renewed)).collect()
-    }
-}
-
-#[cfg(feature = "client")]
-impl PooledSession {
     pub(crate) fn id(&self) -> SessionId {
-        self.session.as_ref().expect("discarding consumes it").id
+        self.session.id
+    }
+
+    /// The number of the first open command, which is also the floor.
+    pub(crate) fn first(&self) -> u64 {
+        self.first
+    }
+
+    /// Notes that `count` numbers are about to be sent, from the first one on. One number needs no call.
+    pub(super) fn use_numbers(&mut self, count: usize) {
+        self.session.highest = self.session.highest.max(self.first + count as u64 - 1);
+    }
+
+    /// Notes that a command was answered, which has put off the session's expiry.
+    pub(crate) fn renew(&mut self) {
+        self.session.renewed = self.lent;
+    }
+
+    /// Moves on behind the applied commands of a round. If the cluster has refused the session, the pool forgets it,
+    /// and the idle ones too, which are most likely gone as well.
+    pub(crate) fn end_round<R, E: AttemptError>(&mut self, round: &Round<R, E>) {
+        let applied = round.applied();
+        self.first += applied as u64;
+        if applied > 0 {
+            self.renew();
+        }
+        if round.has_lost_session() {
+            self.is_discarded = true;
+            self.turn.pool.take_idle();
+        }
+    }
+
+    /// Keeps the session beyond its call. Errors that hold sessions would otherwise make all further calls wait.
+    pub(super) fn without_turn(mut self) -> Self {
+        self.turn.end();
+        self
     }
 }
 
 impl Drop for PooledSession {
     fn drop(&mut self) {
-        if let Some(session) = self.session.take() {
-            lock(&self.turn.pool.idle).push(session);
+        if !self.is_discarded {
+            lock(&self.turn.pool.idle).push(self.session);
             self.turn.pool.idle_permits.add_permits(1);
         }
     }
@@ -263,10 +277,10 @@ mod tests {
         assert!(take(&pool, Ok(5000)).await.is_none());
 
         let (first, second, ()) = tokio::join!(biased; take(&pool, Ok(5001)), take(&pool, Ok(5002)), async {
-            lent.pop().expect("a session").discard();
+            lent.pop().expect("a session").is_discarded = true;
             lent.remove(0);
         });
-        assert_eq!([first, second].map(|taken| taken.expect("its turn").at().session), [1, 5002]);
+        assert_eq!([first, second].map(|taken| taken.expect("its turn").id().index), [1, 5002]);
 
         drop(lent);
         assert_eq!((pool.turns.available_permits(), lock(&pool.idle).len()), (MAX_SESSIONS, MAX_SESSIONS));
@@ -276,14 +290,40 @@ mod tests {
     async fn a_call_that_cannot_open_a_session_takes_the_next_idle_one() {
         let pool = Arc::<SessionPool>::default();
         let held = take(&pool, Ok(7)).await.expect("room");
-        let before = held.at();
+        let before = held.first();
 
         let (next, ()) = tokio::join!(take(&pool, Err(())), async {
             tokio::time::sleep(SECOND * 5 / 2).await;
             drop(held);
         });
 
-        let next = next.expect("it has returned").at();
-        assert!(next.session == 7 && next.floor >= before.seq + SESSION_WINDOW);
+        let next = next.expect("it has returned");
+        assert!(next.id().index == 7 && next.first() > before);
+    }
+
+    #[tokio::test]
+    async fn a_session_returns_with_the_highest_number_that_it_has_sent() {
+        let pool = Arc::<SessionPool>::default();
+        let mut held = take(&pool, Ok(7)).await.expect("room");
+        let before = held.first();
+        // The random step cannot pass this many by chance.
+        held.use_numbers(2 * MAX_STEP as usize);
+        held.use_numbers(1);
+        drop(held);
+
+        let next = take(&pool, Err(())).await.expect("it is idle");
+        assert!(next.first() >= before + 2 * MAX_STEP);
+    }
+
+    #[tokio::test]
+    async fn a_session_that_is_kept_beyond_its_call_is_not_lent_and_takes_no_turn() {
+        let pool = Arc::<SessionPool>::default();
+        let kept = take(&pool, Ok(7)).await.expect("room").without_turn();
+        assert_eq!(pool.turns.available_permits(), MAX_SESSIONS);
+        assert_eq!(take(&pool, Ok(8)).await.expect("room").id().index, 8);
+
+        drop(kept);
+        assert_eq!(take(&pool, Ok(9)).await.expect("room").id().index, 7);
+        assert_eq!(pool.turns.available_permits(), MAX_SESSIONS);
     }
 }
