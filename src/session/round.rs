@@ -10,7 +10,7 @@ use crate::types::LogIndex;
 /// How long a call goes on without progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeout {
-    length: Duration,
+    pub(crate) length: Duration,
     pub(crate) end: Instant,
 }
 

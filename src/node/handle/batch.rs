@@ -16,6 +16,9 @@ use crate::session::batch::{BatchError, next_round};
 use crate::session::{Batch, Cure, Failure, Round, Step, Timeout};
 use crate::state_machine::{CommandError, StateMachine};
 
+/// The bytes of a batch's first round, which hold a whole window of commands of 1 KiB.
+const FIRST_ROUND_BYTES: usize = 320 << 10;
+
 /// The [kind](StateMachine::command_kind) and the payload of a command.
 type Encoded = (usize, Bytes);
 
@@ -102,16 +105,22 @@ impl<S: StateMachine> RaftNode<S> {
         commands: Vec<S::Command>,
         batch: &mut Batch<S::Response>,
     ) -> Result<(), ProposeError> {
+        let mut max_bytes = FIRST_ROUND_BYTES;
         while let Some(next) = batch.next_command() {
             let timeout = batch.timeout();
             let session = match batch.session() {
                 Some(session) => session,
                 none => none.insert(self.pooled_session(timeout).await?),
             };
-            let encoded = self.encode_round(first_of(session), &commands[next..])?;
+            let encoded = self.encode_round(first_of(session), &commands[next..], max_bytes)?;
 
+            let began = Instant::now();
             let mut round = batch.begin_round(encoded.len());
             self.repeat_round(&encoded, &mut round).await;
+            // Rounds grow only while they are quick, since one that outlasts its timeout has to be sent twice.
+            let is_quick = began.elapsed() < timeout.length / 16;
+            max_bytes = if is_quick { MAX_FORWARD_BYTES.min(4 * max_bytes) } else { FIRST_ROUND_BYTES };
+
             batch.end_round(round, Some).map_err(|failed| match failed.last.cure {
                 // Its certainty is `Unknown` too, and it says that resuming is useless.
                 Cure::NewSession => failed.last.error,
@@ -121,11 +130,16 @@ impl<S: StateMachine> RaftNode<S> {
         Ok(())
     }
 
-    fn encode_round(&self, first: InSession, commands: &[S::Command]) -> Result<Vec<Encoded>, CommandError> {
+    fn encode_round(
+        &self,
+        first: InSession,
+        commands: &[S::Command],
+        max_bytes: usize,
+    ) -> Result<Vec<Encoded>, CommandError> {
         let encoded = (0..).zip(commands).map(|(nth, command)| {
             self.encode(Some(first.after(nth)), command).map(|payload| (S::command_kind(command), payload))
         });
-        next_round(encoded, |(_, payload): &Encoded| payload.len(), MAX_FORWARD_BYTES)
+        next_round(encoded, |(_, payload): &Encoded| payload.len(), max_bytes)
     }
 
     /// Sends a round until it has ended.
