@@ -139,13 +139,15 @@ async fn a_command_that_does_not_decode_is_refused_on_every_path() {
     for node in cluster.nodes() {
         let mut session = node.session().await.expect("opened");
         for text in ["encode fails", "encode panics", "decode fails", "decode panics", "only append"] {
+            // The text of a panic is only in the log.
+            let why = text.replace(" panics", "` failed: it panicked");
             for error in [
                 node.propose_with(faulty(text), FORWARD).await.err(),
                 node.propose_indexed(faulty(text), FORWARD).await.err(),
                 node.submit(faulty(text), FORWARD).err(),
                 pipelined(&node, text).await.err(),
             ] {
-                assert_matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(text));
+                assert_matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(&why));
             }
             let refused = session.propose(faulty(text)).await.expect_err("refused");
             assert_eq!(refused.certainty, Certainty::NotApplied);
