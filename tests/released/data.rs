@@ -93,7 +93,7 @@ fn the_program_reads_released_directories_and_backups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_goes_on_with_its_state_and_sessions() {
-    let _guard = common::real_time_guard();
+    let _guard = common::waiting_guard();
     for release in releases_with("cluster.tar.gz") {
         go_on(&release).await;
     }
@@ -131,7 +131,7 @@ async fn go_on(release: &Release) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_begins_with_a_released_backup() {
-    let _guard = common::real_time_guard();
+    let _guard = common::waiting_guard();
     for release in releases_with("cluster.tar.gz") {
         begin_with_backups(&release).await;
     }

@@ -21,7 +21,7 @@ fn a_secret_gives_the_released_cluster_id_and_cas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_store_goes_on_with_its_state_and_sessions() {
-    let _guard = common::real_time_guard();
+    let _guard = common::waiting_guard();
     for release in releases_with("store.tar.gz") {
         let dir = extracted(&release.kept("store.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
@@ -67,7 +67,7 @@ async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_directory_and_backup_with_large_commands_go_on() {
-    let _guard = common::real_time_guard();
+    let _guard = common::waiting_guard();
     for release in releases_with("large.tar.gz") {
         let dir = extracted(&release.kept("large.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
