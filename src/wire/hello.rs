@@ -130,7 +130,9 @@ impl Hello {
         }
         let class =
             LinkClass::ALL.into_iter().find(|&class| class as u8 == raw.class).ok_or(HelloError::Class(raw.class))?;
-        if raw.flags & !(FLAG_BLANK | FLAG_REPAIRING) != 0 || raw.zero.get() != 0 {
+        // Levels 5 and 6 have one form only, that with the extension.
+        let (_, states_level_5) = split_offer(raw.feature_supported.get());
+        if raw.flags & !(FLAG_BLANK | FLAG_REPAIRING) != 0 || raw.zero.get() != 0 || states_level_5 {
             return Err(HelloError::Reserved);
         }
 
@@ -173,12 +175,9 @@ impl Hello {
         })
     }
 
-    /// Encodes it. Leaves out addresses that [`addresses_fit`] would refuse.
+    /// Encodes it. Leaves out addresses for which it has no room.
     pub(crate) fn encode(&self) -> Bytes {
         let facts = &self.facts;
-        let (peer, client) =
-            if addresses_fit(facts) { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
-        let len = size_of::<Raw>() + 4 + peer.len() + client.len();
         let (offer, offers_level_5) = split_offer(facts.knows_level);
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
             | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES)
@@ -186,7 +185,10 @@ impl Hello {
             | (u8::from(facts.abstains) * ABSTAINS)
             | (u8::from(offers_level_5) * OFFERS_LEVEL_5);
         let extensions = (bits != 0).then_some(bits);
-        let len = len + extensions.as_slice().len();
+        let fits = len_with_addresses(facts) + extensions.as_slice().len() <= HELLO_MAX;
+        let (peer, client) =
+            if fits { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
+        let len = size_of::<Raw>() + 4 + peer.len() + client.len() + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
 
@@ -229,7 +231,11 @@ impl Hello {
 /// Whether both addresses fit a hello, and leave room for the extensions. Without those a node would offer too low a
 /// feature level.
 pub(crate) fn addresses_fit(facts: &LocalFacts) -> bool {
-    size_of::<Raw>() + 4 + facts.peer_address.len() + facts.client_endpoint.len() < HELLO_MAX
+    len_with_addresses(facts) < HELLO_MAX
+}
+
+fn len_with_addresses(facts: &LocalFacts) -> usize {
+    size_of::<Raw>() + 4 + facts.peer_address.len() + facts.client_endpoint.len()
 }
 
 fn take_text(tail: &mut &[u8]) -> Result<String, HelloError> {

@@ -550,6 +550,10 @@ fn a_hello_offers_level_5_among_its_extensions() {
         assert_eq!(bytes[16..20], (HELD_AT_VERSION_2 | in_field).to_le_bytes());
         assert_eq!(bytes.last(), Some(&16));
         assert_eq!(Hello::decode(&bytes), Ok(sent));
+
+        let mut in_field = bytes.to_vec();
+        in_field[16] = level as u8;
+        assert_eq!(Hello::decode(&in_field), Err(HelloError::Reserved));
     }
 }
 
