@@ -79,6 +79,8 @@ struct State {
     current: Option<Arc<Connection>>,
     /// The leader's endpoint according to a follower.
     hint: Option<String>,
+    /// The end of the search's pause. The call that holds the lock is the oldest, and often ends before that.
+    pause_end: Option<Instant>,
 }
 
 impl Leader {
@@ -179,7 +181,10 @@ impl Leader {
             }
 
             let failures = self.failures.load(Ordering::Relaxed);
-            tokio::time::sleep(pause(failures, state.hint.is_some())).await;
+            let end = Instant::now() + pause(failures, state.hint.is_some());
+            tokio::time::sleep_until(*state.pause_end.get_or_insert(end)).await;
+            state.pause_end = None;
+
             // Followers name a dead leader until they have elected another.
             let hint = state.hint.take().filter(|hint| !self.nodes.avoids(hint));
             let endpoint = hint.unwrap_or_else(|| self.nodes.next());

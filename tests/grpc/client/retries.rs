@@ -146,6 +146,27 @@ async fn commands_follow_each_new_leader_at_once_and_no_outdated_hint() {
     assert_idle(&client);
 }
 
+/// Each call that gets its turn to search has less time left than the pause before the next node.
+#[tokio::test(start_paused = true)]
+async fn a_client_under_steady_load_finds_a_node_after_an_outage_longer_than_its_deadline() {
+    let mut nodes = Scripted::start(1);
+    let late = nodes.dir.path().join("late");
+    let options = ClientOptions::new([format!("unix:{}", late.display())], None);
+    let client = Client::new(ClientOptions { deadline: DEADLINE, ..options }).expect("a client");
+    let load = tokio::spawn(async move {
+        loop {
+            let client = client.clone();
+            tokio::spawn(async move { client.propose_bytes([1]).await });
+            sleep(Duration::from_millis(50)).await;
+        }
+    });
+
+    sleep(3 * DEADLINE).await;
+    std::os::unix::fs::symlink(nodes.dir.path().join("0"), late).expect("a link");
+    nodes.call("Submit").await;
+    load.abort();
+}
+
 /// The node that refuses cannot know what became of an earlier attempt.
 #[tokio::test(start_paused = true)]
 async fn a_command_whose_outcome_was_unknown_is_never_reported_as_not_applied() {
