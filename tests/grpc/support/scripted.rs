@@ -141,8 +141,8 @@ impl Call {
 
     pub(crate) fn send(&mut self, message: &impl Message) {
         self.accept();
-        let sent = self.answers.send(Ok(message.encode_to_vec().into()));
-        sent.expect("the caller is there");
+        // An error means that the caller has given up, as it does when its deadline passes during an attempt.
+        drop(self.answers.send(Ok(message.encode_to_vec().into())));
     }
 
     /// Refuses the call, or ends it with an error after what was sent.
