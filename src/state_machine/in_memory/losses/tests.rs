@@ -241,7 +241,8 @@ fn a_newer_program_may_add_fields_but_not_rename_them() {
         assert_in_each_form!(lost_from::<Optional>(2, => stored.clone()), "");
         assert_in_each_form!(lost_in_replay::<Optional>(=> stored), "");
     }
-    assert_in_each_form!(lost_from::<User>(2, => json!({"name": "ann", "phone": "1", "mail": "", "fax": null})), "phone");
+    let stored = json!({"name": "ann", "phone": "1", "mail": "", "fax": null});
+    assert_in_each_form!(lost_from::<User>(2, => stored), "phone");
 
     // Another struct lacks the field.
     let apart = json!({"a": [added], "b": [{"name": "bob"}]});
