@@ -137,7 +137,11 @@ impl Client {
         sending: Sending<C>,
         open_attempts: &OpenAttempts,
     ) -> Attempted<Replies<C::Response>> {
-        let connection = self.inner.leader.connection(sending.until).await?;
+        let connection = match self.inner.leader.connection(sending.until).await {
+            // The time is over. An error would count as a refusal of these commands, and let later ones pass them.
+            Err(ClientError::Deadline { why }) => return Ok(Attempt::elsewhere(why)),
+            found => found?,
+        };
         let client = self.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {

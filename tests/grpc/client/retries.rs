@@ -14,9 +14,9 @@ use conveyor_raft::node::WatchOptions;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::{
     Certainty, GetUploadResponse, GroupRecord, ItemOutcome, KeepAliveResponse, ListGroupsRequest, ListGroupsResponse,
-    Member, MembershipResponse, NotLeader, OpenSessionResponse, ProposeBatchResponse, ProposeOutcome,
-    ProposeStreamRequest, ProposeStreamResponse, SessionRefused, SnapshotChunk, SnapshotMetadata, StatePart,
-    StateRecord,
+    Member, MembershipResponse, NotLeader, OpenSessionResponse, ProposeBatchRequest, ProposeBatchResponse,
+    ProposeOutcome, ProposeStreamRequest, ProposeStreamResponse, SessionRefused, SnapshotChunk, SnapshotMetadata,
+    StatePart, StateRecord,
 };
 use conveyor_raft::quic::certs::generate;
 use tokio::join;
@@ -212,6 +212,37 @@ async fn a_command_whose_outcome_was_unknown_is_never_reported_as_not_applied() 
         drop(numbered);
         assert_idle(&client);
     }
+}
+
+/// The search for a leader takes the rest of the deadline. That is no refusal, which later commands could pass.
+#[tokio::test(start_paused = true)]
+async fn a_batch_sends_nothing_behind_a_command_whose_time_is_over() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let session = session(&mut nodes, &client).await;
+    let until_another_command = async {
+        let mut replies = vec![leader_is(""), Outcome::Invalid(Default::default()), leader_is("")];
+        let mut first = None;
+        loop {
+            let mut call = nodes.call("ProposeBatch").await;
+            let seq = call.read::<ProposeBatchRequest>().await.session.expect("a session").seq;
+            if *first.get_or_insert(seq) != seq {
+                break;
+            }
+            let outcomes = replies.iter().map(|reply| ProposeOutcome { outcome: Some(reply.clone()) }).collect();
+            call.send(&ProposeBatchResponse { outcomes });
+            replies.truncate(1);
+        }
+    };
+
+    let results = tokio::select! {
+        results = session.propose_batch(vec![Noop; 3]) => results.expect("sent"),
+        () = until_another_command => panic!("the last command has passed the first"),
+    };
+    assert_matches!(
+        results.as_slice(),
+        [Err(ClientError::Deadline { .. }), Err(ClientError::Invalid { .. }), Err(ClientError::Deadline { .. })]
+    );
 }
 
 const DEADLINE: Duration = Duration::from_secs(1);
