@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Lines, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::common::processes::{BINARY, Site, stderr, stdout};
+use crate::common::processes::{BINARY, Site, TIMEOUT, stderr, stdout};
 use crate::node::{command, exits, json, single, until};
 
 fn create(id: &str) -> String {
@@ -148,4 +150,27 @@ fn a_signal_names_the_lines_in_flight_even_if_the_output_blocks() {
     let state = committed();
     let mut numbers = state.split(|char: char| !char.is_ascii_digit()).filter_map(|digits| digits.parse::<u64>().ok());
     assert!(numbers.any(|number| Some(number) == last), "{said}: {state}");
+}
+
+#[test]
+fn a_signal_ends_the_process_even_if_its_report_cannot_be_written() {
+    let (site, _node) = single();
+    let (mut full, _unread) = UnixStream::pair().expect("sockets");
+    full.set_nonblocking(true).expect("a socket");
+    while full.write_all(&[0; 1024]).is_ok() {}
+    full.set_nonblocking(false).expect("a socket");
+
+    let mut propose = command(&site, "propose --file -");
+    propose.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(OwnedFd::from(full));
+    let mut child = propose.spawn().expect("runs");
+    let mut input = child.stdin.take().expect("stdin");
+    let mut output = child.stdout.take().expect("stdout");
+    writeln!(input, "{}", create("a")).expect("written");
+    output.read_exact(&mut [0]).expect("the first outcome");
+
+    kill_process(Pid::from_child(&child), Signal::TERM).expect("it runs");
+    let (send, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || send.send(child.wait()).is_ok());
+    let status = ended.recv_timeout(TIMEOUT).expect("it ends").expect("a status");
+    assert_eq!(status.signal(), Some(Signal::TERM.as_raw()));
 }

@@ -9,7 +9,7 @@ use crate::commands::output::{count, note};
 use crate::commands::signals;
 use crate::server::failure::Failure;
 
-/// How long the commands in flight have for their outcomes after a signal.
+/// How long the commands in flight have for their outcomes after a signal, and then how long the report has.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The lines whose outcomes are printed.
@@ -44,7 +44,8 @@ impl Interruption {
             let _ = tokio::time::timeout(GRACE, progress.wait_for(|progress| progress.in_flight.is_none())).await;
 
             let report = progress.borrow().report();
-            note!("error: {report}");
+            // Standard error may be a full pipe too.
+            let _ = tokio::time::timeout(GRACE, tokio::task::spawn_blocking(move || note!("error: {report}"))).await;
             signals::die_by(kind);
         });
         Ok(interruption)
