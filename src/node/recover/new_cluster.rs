@@ -14,7 +14,7 @@ use super::{RecoverError, SurvivingDirectory, Survivor};
 use crate::config::Cluster;
 use crate::core::{Configuration, FEATURES, MemberInfo, Versions};
 use crate::network::can_be_dialled;
-use crate::node::apply::replica_state::{FrozenReplica, ReplicaState, frozen_for};
+use crate::node::apply::replica_state::{FrozenReplica, ReplicaState};
 use crate::node::start::founding::{RECOVERED, mark};
 use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
@@ -294,10 +294,8 @@ impl Origin<'_> {
         mark(&**log.log.files(), RECOVERED, text).map_err(RecoverError::io("marking the directory"))?;
 
         let configuration = self.configuration_of(me, new)?;
-        // No earlier release has run a seeded cluster, so its state need not lose a value for the sake of one.
-        let level = if last == SEEDED { FEATURES.1 } else { Versions::unpack(self.feature_level).level };
-        let machine = frozen_for(level, self.state.machine.freeze());
-        let frozen = FrozenReplica { machine, sessions: self.state.sessions.clone() };
+        // This is the only copy of the state, so it keeps a `Some` of a nil even below feature level 5.
+        let frozen = FrozenReplica { machine: self.state.machine.freeze(), sessions: self.state.sessions.clone() };
         let head = SnapshotHead {
             cluster: new.cluster,
             genesis: me.incarnation,

@@ -10,9 +10,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::new_cluster::start_above;
 use super::{NewCluster, RecoverError, SavedState, Survivor, seed};
 use crate::core::{Configuration, MemberInfo};
+use crate::node::proposal::envelope;
 use crate::node::{InSession, ProposeOptions};
 use crate::quic::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{
     Append, DirReader, EventSink, Files, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry, Write, verify,
@@ -397,6 +399,37 @@ fn an_undone_upgrade_leaves_the_older_versions_but_the_newest_addresses_and_inde
     found.found(&new, &NewCluster::new(ClusterId([2; 16]), 7)).expect("recovered");
     let again = survivor(&new).expect("whole").directory;
     assert_eq!((again.versions.level, &*again.plan.members.1[0].peer_address), (2, "b:1"));
+}
+
+#[test]
+fn a_recovery_below_level_5_keeps_a_some_of_a_nil() {
+    #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    struct Note {
+        previous: Option<serde_json::Value>,
+    }
+    impl SerdeStateMachine for Note {
+        type Command = u8;
+        type Response = ();
+
+        fn apply(&mut self, _: &ApplyContext, _: u8) {
+            self.previous = Some(serde_json::Value::Null);
+        }
+    }
+
+    let dir = tempfile::tempdir().expect("a folder");
+    let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+    let mut configuration = Configuration::decode(&members(&[])).expect("valid");
+    configuration.feature_level = 3;
+    let mut command = Vec::new();
+    envelope::seal(None, &mut command);
+    InMemory::<Note>::encode(&1, &mut command).expect("encoded");
+    by_hand(&old, &[entry(EntryKind::Configuration, configuration.encode()), entry(EntryKind::Command, command)], None);
+
+    let read = |dir: &Path| Survivor::read(dir, InMemory::<Note>::default()).expect("whole");
+    read(&old).found(&new, &NewCluster::new(ClusterId([2; 16]), 7)).expect("recovered");
+    let again = read(&new);
+    assert_eq!(again.directory.versions.level, 3);
+    assert_eq!(again.machine().view().previous, Some(serde_json::Value::Null));
 }
 
 #[test]
