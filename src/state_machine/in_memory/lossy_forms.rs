@@ -106,6 +106,13 @@ pub(super) fn has_some_nil(value: &impl Serialize) -> bool {
     is_found
 }
 
+/// How often a value has a `None` directly within a `Some`.
+pub(super) fn count_some_nones(value: &impl Serialize) -> usize {
+    let mut count = 0;
+    each_form(value, |form, _| count += usize::from(matches!(form, Form::None(1..))));
+    count
+}
+
 /// This allocates nothing.
 fn count_lossy(command: &impl Serialize) -> Counts {
     let mut counts = Counts::default();

@@ -15,7 +15,7 @@ use serde::de::{self, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAcc
 use serde::{Deserializer, Serialize, Serializer, forward_to_deserialize_any, ser};
 
 use super::losses::with_value;
-use super::lossy_forms::has_some_nil;
+use super::lossy_forms::{count_some_nones, has_some_nil};
 use super::{Frozen, STATE_DEPTH, SerdeState, read_with, write};
 
 /// The first byte of a state with marks, and the type of their extension. No value begins with it.
@@ -74,12 +74,20 @@ pub(super) fn is_marked(head: &[u8]) -> bool {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Marks {
     Exact,
-    /// Each `None` loses one `Some`. This is for a state that cannot be decoded otherwise.
+    /// Each `None` loses one `Some`. This is for a state that otherwise fails, or keeps fewer `Some(None)`.
     WithoutOuterSome,
 }
 
-pub(super) fn read_stream<'de, S: DeserializeSeed<'de>>(seed: S, stream: impl BufRead + 'de) -> io::Result<S::Value> {
-    read(seed, Box::new(stream), None, Marks::Exact)
+/// Also fails if the state lacks a stored `Some(None)`, since the other way to read [`Marks`] may keep it.
+pub(super) fn read_stream<'de, S>(seed: S, stream: impl BufRead + 'de) -> io::Result<S::Value>
+where
+    S: DeserializeSeed<'de, Value: Serialize>,
+{
+    let (state, nones) = read(seed, Box::new(stream), None, Marks::Exact)?;
+    if nones > 0 && count_some_nones(&state) < nones {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a stored `Some(None)` is read as another value"));
+    }
+    Ok(state)
 }
 
 pub(super) fn read_slice<'de, S: DeserializeSeed<'de>>(
@@ -87,18 +95,22 @@ pub(super) fn read_slice<'de, S: DeserializeSeed<'de>>(
     bytes: &'de [u8],
     marks: Marks,
 ) -> io::Result<S::Value> {
-    read(seed, Box::new(bytes), Some(bytes), marks)
+    read(seed, Box::new(bytes), Some(bytes), marks).map(|(state, _)| state)
 }
 
+/// Returns the state, and the number of its marks that stand for a `None`.
 fn read<'de, S: DeserializeSeed<'de>>(
     seed: S,
     from: Box<dyn BufRead + 'de>,
     whole: Option<&'de [u8]>,
     marks: Marks,
-) -> io::Result<S::Value> {
-    let input = Input { from: RefCell::new(from), whole, marks, position: Cell::new(0), latest: Cell::new(0) };
+) -> io::Result<(S::Value, usize)> {
+    let from = RefCell::new(from);
+    let input = Input { from, whole, marks, position: Cell::new(0), latest: Cell::new(0), nones: Cell::new(0) };
     (&input).read_exact(&mut [UNUSED])?;
-    read_with(input.unmarking(seed), rmp_serde::Deserializer::new(&input).with_human_readable(), STATE_DEPTH)
+    let decoder = rmp_serde::Deserializer::new(&input).with_human_readable();
+    let state = read_with(input.unmarking(seed), decoder, STATE_DEPTH)?;
+    Ok((state, input.nones.get()))
 }
 
 /// The rest of a type's name, if it is an `Option`.
@@ -252,6 +264,8 @@ struct Input<'de> {
     position: Cell<usize>,
     /// The byte before that position.
     latest: Cell<u8>,
+    /// The marks so far that stand for a `None`.
+    nones: Cell<usize>,
 }
 
 impl Read for &Input<'_> {
@@ -279,6 +293,7 @@ impl<'de> Input<'de> {
     fn take_mark<D: Deserializer<'de>>(&self, decoder: D, is_single: bool) -> Result<Nil<D::Error>, D::Error> {
         decoder.deserialize_ignored_any(IgnoredAny)?;
         let mark = self.latest.get();
+        self.nones.update(|nones| nones + usize::from(mark & IS_NONE != 0));
         let adds_outer_some =
             (is_single && mark & IS_NESTED != 0) || (self.marks == Marks::WithoutOuterSome && mark & IS_NONE != 0);
         Ok(Nil::within((mark & SOMES).saturating_sub(adds_outer_some.into())))

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 
 use super::fields::Tracker;
 use super::losses::{self, prober, refusal};
+use super::lossy_forms::count_some_nones;
 use super::nil_marks::{self, Marks};
 use super::stored_fields::{Counted, StoredFields};
 use super::{STATE_DEPTH, Unreadable, read_with};
@@ -96,14 +97,12 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     }
 
     from.read_to_end(&mut bytes).map_err(unread)?;
-    let mut marks = Marks::Exact;
-    let mut decoded = decode(|tracker| read_whole::<T>(&bytes, marks, tracker));
-    if decoded.is_err() && nil_marks::is_marked(&bytes) {
-        marks = Marks::WithoutOuterSome;
-        decoded = decode(|tracker| read_whole(&bytes, marks, tracker)).or(decoded);
-    }
+    // Each of these states is dropped before the next one is decoded.
+    let kept = |marks| read_whole::<T>(&bytes, marks, &mut Tracker::default()).ok().as_ref().map(count_some_nones);
+    let adds_outer_some = nil_marks::is_marked(&bytes) && kept(Marks::WithoutOuterSome) > kept(Marks::Exact);
+    let marks = if adds_outer_some { Marks::WithoutOuterSome } else { Marks::Exact };
 
-    let (state, stored) = decoded?;
+    let (state, stored) = decode(|tracker| read_whole::<T>(&bytes, marks, tracker))?;
     let lost = stored.losses(&state, counted, &mut prober(&state, |tracker| read_whole(&bytes, marks, tracker)));
     unless_lost(state, lost)
 }

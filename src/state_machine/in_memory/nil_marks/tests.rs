@@ -136,6 +136,27 @@ fn a_patch_that_adds_its_outer_some_reads_back() {
 }
 
 #[test]
+fn a_patch_reads_back_from_a_buffer_although_its_type_would_take_the_outer_some_too() {
+    stored! {
+        struct Patch<T> {
+            #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+            #[serde(bound(deserialize = "T: Deserialize<'de>"))]
+            field: Option<Option<T>>,
+        }
+        #[serde(untagged)]
+        enum OrOther { Patch(Patch<u8>), Other(Value) }
+    }
+    fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(decoder: D) -> Result<Option<T>, D::Error> {
+        T::deserialize(decoder).map(Some)
+    }
+
+    let cleared = Patch::<Value> { field: Some(None) };
+    assert_reads_back_in_each_form([cleared.clone(), Patch { field: Some(Some(Value::Null)) }]);
+    assert_reads_back((Flat { inner: cleared }, "a".repeat(2 << 20)));
+    assert_reads_back(OrOther::Patch(Patch { field: Some(None) }));
+}
+
+#[test]
 fn a_state_with_marks_is_checked_for_lost_values_and_may_change_its_types() {
     stored! { struct Renamed { other: Option<u8> } }
 
