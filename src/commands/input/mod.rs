@@ -81,8 +81,16 @@ impl Source {
         let mut text = crate::text::Lines::new(Box::new(open(path)?))?.join(usize::MAX)?;
         // No line of JSON looks like the start of a YAML document or list item.
         if text.lines().map(str::trim).any(|line| line == "---" || line.starts_with("- ")) {
-            // The default budget ends at a million values, and a list of offsets may have more.
-            let options = serde_saphyr::options! { budget: None, strict_booleans: true, with_snippet: false };
+            // The default budget ends at a million values, and a list of offsets may have more. Names such as `no`,
+            // `089` and `2024_01` stay text, also if another program has written them without quotes.
+            let options = serde_saphyr::options! {
+                budget: None,
+                strict_booleans: true,
+                leading_zero_numbers_as_strings: true,
+                allow_numeric_underscores: false,
+                lowercase_radix_prefixes_only: true,
+                with_snippet: false,
+            };
             text = serde_saphyr::from_str_with_options::<Value>(&text, options)?.to_string();
         }
         Ok(Self::of_bytes(Box::new(Cursor::new(text)), Shape::Object, ProgressBar::hidden()))

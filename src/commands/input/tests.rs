@@ -222,3 +222,13 @@ fn no_part_of_a_serde_command_passes_for_a_command() {
         assert_eq!(Vec::from_iter(piped(text, Shape::Any).into_iter().map(Result::ok)), [whole], "{text}");
     }
 }
+
+#[cfg(feature = "cli")]
+#[test]
+fn names_in_saved_yaml_that_resemble_numbers_stay_text() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "- names: [no, 089, 2024_01, 0X1F]\n  offset: 5\n").expect("written");
+    let items = Source::saved(file.path()).expect("YAML").items();
+    let values = Vec::from_iter(items.into_iter().map(|item| item.value.expect("valid")));
+    assert_eq!(values, [json!({"names": ["no", "089", "2024_01", "0X1F"], "offset": 5})]);
+}
