@@ -157,10 +157,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
 
-        // A pause for another cause lasts until `check_pause` ends it.
-        let was_paused = self.log_time.is_paused();
+        // A pause for another cause ends too, since the commands that have waited must not carry its time. If that
+        // cause lasts, `check_pause` begins it again.
         self.log_time.end_start(now);
-        if self.log_time.is_paused() && !was_paused {
+        if self.log_time.is_paused() {
             self.end_pause(now);
             // `due` should see the deadlines after the no-op has extended them.
             self.applying.next_due = now.mono + DUE_INTERVAL;

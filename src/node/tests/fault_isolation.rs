@@ -418,6 +418,28 @@ fn a_command_at_a_leader_that_catches_up_carries_no_time_from_before_its_call() 
 }
 
 #[test]
+fn a_command_at_a_new_leader_that_could_commit_nothing_carries_no_time_from_before_its_call() {
+    let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    drivers.stop(leader);
+    drivers.start(leader);
+    drivers.node_mut(leader).next_work = Micros::MAX;
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
+    drivers.pass(SECOND / 10);
+    drivers.node_mut(leader).disk_stalls = true;
+    let _blocked = drivers.propose(leader, "first");
+    drivers.pass(3 * SECOND);
+
+    let asked_us = drivers.wall + drivers.now;
+    let mut answer = drivers.propose(leader, "lock");
+    drivers.node_mut(leader).next_work = drivers.now;
+    drivers.pass(SECOND / 10);
+    drivers.node_mut(leader).disk_stalls = false;
+
+    assert!(drivers.settle(&mut answer).is_ok());
+    assert!(drivers.node(leader).applied().time_us >= asked_us);
+}
+
+#[test]
 fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
     let (mut drivers, leader) = led();
     let session = drivers.session(leader);
