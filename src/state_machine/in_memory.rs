@@ -60,7 +60,8 @@ const DIGEST_BITS: u32 = 112;
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. A snapshot keeps `Some(None)` and `Some(())`. Elsewhere they are read as `None`, as in JSON, so use an enum
 /// in their place. A command is refused if it would change in this way, if a `None` would be read as `Some`, or if a
-/// field that is written and not read would lose its value. Other conversions are allowed.
+/// field that is written and not read would lose its value. So is one with a variant that would be read as
+/// `serde(other)`, unless that is a key within `flatten`, `tag` or `untagged`. Other conversions are allowed.
 /// Within `untagged`, a unit struct such as `PhantomData` cannot be read, so mark it `#[serde(skip)]`.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.

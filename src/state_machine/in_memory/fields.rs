@@ -85,6 +85,9 @@ pub(super) struct Tracker {
     pub(super) stored: StoredFields,
     /// Whether a value was buffered or too deep to follow, so that `ignored` may lack fields.
     pub(super) is_incomplete: bool,
+    /// Whether an enum has read a name that it does not list, as with `serde(other)`. Only a tracker without names
+    /// notes this.
+    pub(super) has_unlisted_variant: bool,
 }
 
 impl Tracker {
@@ -93,7 +96,7 @@ impl Tracker {
         Self { mode, is_request: true, ..Self::default() }
     }
 
-    /// A tracker that only finds out whether a request has ignored or buffered values.
+    /// A tracker that only finds out whether a request has ignored or buffered values, or unlisted variants.
     pub(super) fn without_names() -> Self {
         Self { omits_names: true, ..Self::new(Mode::Plain) }
     }
@@ -162,7 +165,10 @@ impl Tracker {
     #[inline]
     fn text(&mut self, text: &str) {
         match self.request {
-            Request::Name | Request::Key | Request::Variant if self.omits_names => {}
+            Request::Name | Request::Key if self.omits_names => {}
+            Request::Variant if self.omits_names => {
+                self.has_unlisted_variant |= !take(&mut self.variants).contains(&text);
+            }
             Request::Name | Request::Key => {
                 self.path.extend([".", text]);
                 self.stored.enter(text, self.request == Request::Key);

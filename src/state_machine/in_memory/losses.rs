@@ -71,10 +71,7 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
         return Ok(());
     }
 
-    let mut tracker = Tracker::with_fields(StoredFields::new());
-    decode::<C>(stored, &mut tracker)?;
-    let mut ask = prober(command, |tracker| decode(stored, tracker));
-    let lost = tracker.stored.losses(command, Counted::RenamedInCommand, &mut ask);
+    let lost = of_command(stored, command)?;
     if lost.is_empty() {
         return Ok(());
     }
@@ -86,6 +83,14 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
          release that has applied the command, and take a snapshot on each node",
         names(&lost)
     )))
+}
+
+/// The paths of the fields and variants at which a replay of this command stops.
+pub(super) fn of_command<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -> io::Result<Vec<String>> {
+    let mut tracker = Tracker::with_fields(StoredFields::new());
+    decode::<C>(stored, &mut tracker)?;
+    let mut ask = prober(command, |tracker| decode(stored, tracker));
+    Ok(tracker.stored.losses(command, Counted::RenamedInCommand, &mut ask))
 }
 
 /// Answers questions about a stored `value`, each by decoding it again with one part changed.

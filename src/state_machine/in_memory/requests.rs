@@ -75,8 +75,8 @@ pub(super) fn read_own<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
     if may_be_too_deep(bytes) { read_request(bytes) } else { read(bytes, COMMAND_DEPTH) }
 }
 
-/// Decodes a request by the present [`Rules`]. If it has ignored or buffered values, `objection` may say why it is
-/// refused.
+/// Decodes a request by the present [`Rules`]. If it has ignored or buffered values or an unlisted variant,
+/// `objection` may say why it is refused.
 pub(super) fn read_by_rules<V: DeserializeOwned>(
     bytes: &[u8],
     objection: impl FnOnce(&V, Tracker, UnknownFields) -> Option<String>,
@@ -99,7 +99,7 @@ pub(super) fn read_by_rules<V: DeserializeOwned>(
 
     let mut tracker = Tracker::without_names();
     let request = follow(bytes, &mut tracker).map_err(|error| explained::<V>(bytes, error))?;
-    if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete {
+    if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete && !tracker.has_unlisted_variant {
         return Ok(request);
     }
     match objection(&request, tracker, rules.unknown_fields) {

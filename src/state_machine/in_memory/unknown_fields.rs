@@ -8,6 +8,9 @@
 //! `untagged`. In that case a field is suspect if it is missing or changed once the request is encoded again. That also
 //! happens to fields that are read, as by `alias` or a conversion. So a suspect gets other values, and is ignored if
 //! they change nothing.
+//!
+//! A variant may be written and not read too, and `serde(other)` then takes its place. Only in the type's own encoding
+//! is that certainly a mistake. There, whatever would stop a replay is refused.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -19,7 +22,7 @@ use serde::de::DeserializeOwned;
 use super::fields::{Mode, Tracker};
 use super::places::{Declared, Field, each_field, each_leaf, take_value};
 use super::requests::{UnknownFields, follow, read_by_rules};
-use super::{COMMAND_DEPTH, excerpts, fingerprint, read, to_bytes};
+use super::{COMMAND_DEPTH, excerpts, fingerprint, losses, read, to_bytes};
 
 /// The most suspects of one kind that are tested, since each test decodes the whole request.
 const SUSPECTS: usize = 16;
@@ -30,6 +33,8 @@ const COMMON_VALUES: [&[u8]; 3] = [b"\xc3", b"\x01", b"\xa1a"];
 
 const LOST: &str = "is written but not read, so its value would be lost: give it the same name in both directions, \
                     with `alias` for another one, and remove `skip_deserializing` or leave the field at its default";
+const OTHER_VARIANT: &str = "would be read as `serde(other)` or dropped: give each variant and field the same name in \
+                             both directions, with `alias` for another one, and remove `skip_deserializing`";
 
 /// Decodes a command by the present [rules](super::requests::Rules).
 pub(super) fn read_command<C: Serialize + DeserializeOwned>(sent: &[u8]) -> io::Result<C> {
@@ -113,8 +118,8 @@ impl<'a, R: Serialize + DeserializeOwned> Comparison<'a, R> {
             }
             UnknownFields::Refused => "correct it or leave it out, or let the service call `allow_unknown_fields`",
             UnknownFields::Lost => {
-                "use an ordinary enum in place of `untagged`, give the field the same name in both directions, or \
-                 `skip` it"
+                "use an ordinary enum in place of `untagged`, give the field and its variant the same name in both \
+                 directions, or `skip` the field"
             }
             _ => "this node runs an older program, so leave the field out or nil until every node is upgraded",
         };
@@ -125,9 +130,20 @@ impl<'a, R: Serialize + DeserializeOwned> Comparison<'a, R> {
         {
             return Some(unknown(path));
         }
-        let (path, is_own) = self.first_lost(|field| rule != UnknownFields::Allowed || self.is_own(field))?;
-        let is_unknown = rule == UnknownFields::OfNewerProgram && !is_own;
-        Some(if is_unknown { unknown(path) } else { format!("`{}` {LOST}", path.escape_debug()) })
+        let missing = self.missing_leaves();
+        if missing.is_empty() {
+            return None;
+        }
+
+        match self.first_lost(&missing, |field| rule != UnknownFields::Allowed || self.is_own(field)) {
+            Some((path, false)) if rule == UnknownFields::OfNewerProgram => Some(unknown(path)),
+            Some((path, _)) => Some(format!("`{}` {LOST}", path.escape_debug())),
+            None if rule == UnknownFields::Lost => {
+                let lost = losses::of_command(self.sent, self.request).ok()?;
+                Some(format!("`{}` {OTHER_VARIANT}", excerpts::of_path(lost.first()?).escape_debug()))
+            }
+            None => None,
+        }
     }
 
     /// Whether the type writes this field, or would if it had another value.
@@ -180,17 +196,18 @@ impl<'a, R: Serialize + DeserializeOwned> Comparison<'a, R> {
         unknown
     }
 
-    /// The path of the first ignored field that `counts`, is neither nil nor a tag, and is not written again with its
-    /// value. The result also says whether it is one of the type's own.
-    fn first_lost(&self, counts: impl Fn(&Field<'_>) -> bool) -> Option<(String, bool)> {
+    /// The [leaves](each_leaf) that are sent more often than they are written again.
+    fn missing_leaves(&self) -> HashMap<u64, isize> {
         let mut missing = HashMap::<u64, isize>::new();
         each_leaf(self.sent, |leaf, _| *missing.entry(leaf).or_default() += 1);
         each_leaf(&self.encoded, |leaf, _| _ = missing.entry(leaf).and_modify(|count| *count -= 1));
         missing.retain(|_, count| *count > 0);
-        if missing.is_empty() {
-            return None;
-        }
+        missing
+    }
 
+    /// The path of the first ignored field that `counts`, is neither nil nor a tag, and has a `missing` leaf. The
+    /// result also says whether it is one of the type's own.
+    fn first_lost(&self, missing: &HashMap<u64, isize>, counts: impl Fn(&Field<'_>) -> bool) -> Option<(String, bool)> {
         // Conversions must not use up the tests of the fields that the tracker has seen ignored.
         let ignored: HashSet<_> = self.tracker.ignored_paths().map(last_name).collect();
         let mut seen = Suspects::default();

@@ -160,6 +160,83 @@ fn a_rename_in_one_direction_loses_no_value() {
     }
 }
 
+macro_rules! commands {
+    ($($item:item)*) => { $(#[derive(Clone, Serialize, Deserialize)] $item)* };
+}
+
+commands! {
+    #[derive(PartialEq, Eq, Hash)]
+    #[serde(rename_all(serialize = "lowercase"))]
+    enum Speed { Fast, #[serde(alias = "slow")] Slow, #[serde(other)] Unknown }
+    #[serde(tag = "is", rename_all(serialize = "lowercase"))]
+    enum Internal { Fast, Limited { to: u8 }, #[serde(alias = "slow")] Slow, #[serde(other)] Unknown }
+    #[serde(tag = "is", content = "with", rename_all(serialize = "lowercase"))]
+    enum Adjacent { Fast, #[serde(alias = "slow")] Slow, #[serde(other)] Unknown }
+    struct Run<T> {
+        speeds: Vec<T>,
+        #[serde(default, deserialize_with = "upper_case")]
+        name: String,
+        #[serde(default)]
+        hosts: HashSet<u8>,
+    }
+}
+
+fn upper_case<'de, D: Deserializer<'de>>(decoder: D) -> Result<String, D::Error> {
+    String::deserialize(decoder).map(|name| name.to_uppercase())
+}
+
+/// Reads a command back as its proposal does. If that accepts it, a replay must too.
+fn proposed<C: Serialize + DeserializeOwned>(command: &C) -> Result<(), String> {
+    verdict(read_command::<C>, UnknownFields::Lost, command)?;
+    let stored = to_bytes(command).expect("encoded");
+    let decoded: C = read_command(&stored).expect("decoded");
+    losses::replaying(|| losses::check_if_replayed(&stored, &decoded)).expect("replayed");
+    Ok(())
+}
+
+/// Proposes the variants in a command that is not written again as the same bytes.
+fn proposed_in_each_form<T: Clone + Serialize + DeserializeOwned>(speeds: &[T]) -> [Result<(), String>; 3] {
+    let run = || Run { speeds: speeds.to_vec(), name: "a".into(), hosts: (0..20).collect() };
+    [proposed(&run()), proposed(&Flat { inner: run() }), proposed(&Tagged::One(run()))]
+}
+
+#[test]
+fn a_variant_that_is_written_and_then_read_as_other_is_refused_at_its_proposal() {
+    assert_eq!(proposed(&Speed::Fast), Err(format!("`fast` {OTHER_VARIANT}")));
+    assert_eq!(proposed(&HashMap::from([(Speed::Fast, 1)])), Err(format!("`fast` {OTHER_VARIANT}")));
+
+    for verdicts in [
+        proposed_in_each_form(&[Speed::Slow, Speed::Fast, Speed::Unknown]),
+        proposed_in_each_form(&[Internal::Slow, Internal::Fast, Internal::Unknown]),
+        proposed_in_each_form(&[Adjacent::Slow, Adjacent::Fast, Adjacent::Unknown]),
+        proposed_in_each_form(&[Internal::Limited { to: 1 }]),
+    ] {
+        for verdict in verdicts {
+            let why = verdict.expect_err("refused");
+            assert!(why.contains("`speeds") && why.contains("the same name in both directions"), "{why}");
+        }
+    }
+}
+
+#[test]
+fn the_other_variant_itself_an_alias_and_an_unknown_variant_of_a_client_are_proposed_and_replayed() {
+    fn assert_accepted<T: Clone + Serialize + DeserializeOwned>(speeds: Value) {
+        let sent = json!({ "speeds": speeds });
+        for rule in [UnknownFields::Allowed, UnknownFields::OfNewerProgram, UnknownFields::Refused] {
+            assert_in_each_form::<Run<T>>(rule, &sent, None);
+        }
+        // The log gets what the node's type writes.
+        let run: Run<T> = serde_json::from_value(sent).expect("decoded");
+        assert_eq!(proposed_in_each_form(&run.speeds), [Ok(()), Ok(()), Ok(())]);
+    }
+
+    let names = ["Slow", "Unknown", "Warp"];
+    assert_accepted::<Speed>(json!(names));
+    assert_accepted::<Internal>(json!(names.map(|name| json!({ "is": name }))));
+    assert_accepted::<Adjacent>(json!(names.map(|name| json!({ "is": name }))));
+    assert_eq!(proposed(&HashMap::from([(Speed::Slow, 1), (Speed::Unknown, 2)])), Ok(()));
+}
+
 #[test]
 fn conversions_aliases_and_the_order_of_sets_lose_nothing() {
     #[derive(Default, Serialize, Deserialize)]
@@ -198,10 +275,12 @@ fn conversions_aliases_and_the_order_of_sets_lose_nothing() {
     }
 
     let sets = Vec::from_iter((0..40).map(|id| Item { id: id / 2 }));
-    let sent = json!({
-        "name": "Ann", "weight": 0.1, "score": 0, "sets": sets, "any": { "a": [null] }, "colour": "Mauve"
-    });
     for rule in RULES {
+        // Only a client may name a variant that the type does not read.
+        let colour = if rule == UnknownFields::Lost { "Other" } else { "Mauve" };
+        let sent = json!({
+            "name": "Ann", "weight": 0.1, "score": 0, "sets": sets, "any": { "a": [null] }, "colour": colour
+        });
         assert_in_each_form::<Converted>(rule, &sent, None);
         // Within `flatten`, this cannot be told from an invalid value that makes serde drop a flattened `Option`.
         assert_eq!(verdict(read_command::<Tagged<Converted>>, rule, &json!({ "type": "One", "lenient": 0 })), Ok(()));
