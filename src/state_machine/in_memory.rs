@@ -71,6 +71,7 @@ const DIGEST_BITS: u32 = 112;
 /// they can miss a field that only one of several variants has lost. A field that holds only zeros, `false`, empty
 /// texts or collections of these counts only if its struct gains a field, and one that holds only `None` never counts.
 /// A gained field with `skip_serializing_if` is not seen in or beside `flatten`, or in place of an empty collection.
+/// Below a field that is read through an `alias`, that holds for every gained field.
 /// A replay misses a rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field or
 /// still writes the old name.
 ///

@@ -35,7 +35,7 @@ pub enum Seen {
     Scalar(u64),
     None,
     /// The value of a field or a variant begins.
-    Field(u64),
+    Field(u64, Name),
     /// The value of a map's entry begins.
     Key(u64),
     /// The latest of these values ends.
@@ -131,13 +131,13 @@ impl<'a> Hasher<'a> {
         self.scalar(of_integer(value))
     }
 
-    /// Begins a value that has parts. `variant` is empty unless it belongs to an enum.
+    /// Begins a value that has parts. `name` is that of its variant, or empty.
     #[inline]
-    fn begin<'h>(&'h mut self, variant: &str) -> Result<Parts<'h, 'a>, Error> {
+    fn begin<'h>(&'h mut self, name: Name) -> Result<Parts<'h, 'a>, Error> {
         self.depth += 1;
-        let variant = (!variant.is_empty()).then(|| of_bytes(variant));
-        if let Some(name) = variant {
-            self.observe(Seen::Field(name))?;
+        let variant = (!name.is_empty()).then(|| of_bytes(name));
+        if let Some(hash) = variant {
+            self.observe(Seen::Field(hash, name))?;
         }
         Ok(Parts { sum: 0, key: 0, variant, may_have_fields: false, hasher: self })
     }
@@ -240,7 +240,7 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, variant: Name, value: &T) -> Hashed {
         let name = of_bytes(variant);
-        self.observe(Seen::Field(name))?;
+        self.observe(Seen::Field(name, variant))?;
         let hash = value.serialize(&mut *self)?;
         self.observe(Seen::End).map(|()| pair(name, hash))
     }
@@ -280,7 +280,7 @@ impl Parts<'_, '_> {
 
     fn named(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
         self.key = of_bytes(name);
-        self.hasher.observe(Seen::Field(self.key))?;
+        self.hasher.observe(Seen::Field(self.key, name))?;
         let hash = self.unless_empty(value)?;
         if self.hasher.depth == 1 {
             self.hasher.found.fields.push((name, hash));

@@ -165,6 +165,8 @@ pub(super) struct StoredFields {
     /// The number of the latest name or buffered value.
     number: u64,
     probe: Option<Probe>,
+    /// How often each name is written or skipped within the fields that were not stored, by its depth.
+    moved: BTreeMap<(usize, &'static str), isize>,
 }
 
 impl StoredFields {
@@ -295,7 +297,12 @@ impl StoredFields {
         self.keep_counted(&mut lost, counted, ask);
 
         let is_lost = |at: &usize| lost.contains_key(at) || self.has_other_variant(&self.fields[*at], ask);
-        (0..self.fields.len()).filter(is_lost).map(|at| self.path(at)).collect()
+        let mut lost: Vec<_> = (0..self.fields.len()).filter(is_lost).collect();
+        // This comes last, so that it uses up no probes that the others need.
+        if lost.is_empty() && counted == Counted::All {
+            lost.extend(self.displaced_below_alias(ask));
+        }
+        lost.into_iter().map(|at| self.path(at)).collect()
     }
 
     /// Whether a field that holds only blanks is gone, and its struct has another one that may stand for it.
@@ -314,6 +321,33 @@ impl StoredFields {
         // A field that is left out everywhere may as well be an old one, so it counts only if it would take the value.
         let may_be_left_out = counted == Counted::All && blank.kind != Blank::Empty;
         has_gained || may_be_left_out && parent.never_stored.iter().any(|name| ask(Question::KeptAs(blank.name, name)))
+    }
+
+    /// The first field that [is displaced](Self::is_displaced) in a struct which is written below another name than it
+    /// was stored. Nothing tells which name that is. So the struct may have gained any field that has become more
+    /// frequent at that depth, which counts only if it would take the value.
+    fn displaced_below_alias(&self, ask: Ask<'_>) -> Option<usize> {
+        let is_below = |field: &&Field| !self.fields[field.parent].is_written;
+        let mut gains: BTreeMap<(usize, &str), isize> = self.moved.clone();
+        for field in self.fields.iter().filter(is_below) {
+            *gains.entry((field.depth, &field.name)).or_default() -= field.unwritten;
+        }
+        let gained: Vec<_> = self.moved.keys().filter(|key| gains[key] > 0).collect();
+
+        self.fields.iter().position(|field| {
+            let parent = &self.fields[field.parent];
+            let is_gone = is_below(&field) && !parent.is_full && gains[&(field.depth, &*field.name)] < 0;
+            let Some(blank) = field.blank.filter(|blank| is_gone && !field.had_values && blank.kind != Blank::Empty)
+            else {
+                return false;
+            };
+
+            let is_new = |name| !parent.children.contains_key(&of_bytes(name));
+            let mut names = gained.iter().filter(|(depth, name)| *depth == field.depth && is_new(name)).peekable();
+            names.peek().is_some()
+                && blank.probe.is_none_or(|number| ask(Question::Ignored(number)))
+                && names.any(|(_, name)| ask(Question::KeptAs(blank.name, name)))
+        })
     }
 
     /// Whether this is a variant that was read as `serde(other)`, or holds one in serde's buffer.
@@ -347,6 +381,9 @@ impl StoredFields {
         fingerprint::of(value, Detail::Exact, &mut |seen| {
             let (Writing::Stored(at) | Writing::AddedTo(at) | Writing::Below(at)) = now;
             let is_stored = matches!(now, Writing::Stored(_));
+            if !is_stored && let Seen::Field(_, name) | Seen::Skipped(name) = seen {
+                *self.moved.entry((outer.len() + 1, name)).or_default() += 1;
+            }
             match seen {
                 Seen::Scalar(hash) => {
                     self.fields[at].samples.retain(|sample| sample.hash != hash);
@@ -360,7 +397,7 @@ impl StoredFields {
                     }
                 }
                 Seen::None => self.fields[at].adds_other_than_zeros |= !is_stored,
-                Seen::Field(name) | Seen::Key(name) => {
+                Seen::Field(name, _) | Seen::Key(name) => {
                     outer.push(now);
                     let is_key = matches!(seen, Seen::Key(_));
                     now = if is_stored { self.write(at, name, is_key) } else { Writing::Below(at) };

@@ -392,6 +392,61 @@ fn a_field_that_is_left_out_everywhere_counts_as_gained_only_if_it_would_keep_th
     }
 }
 
+stored! {
+    struct Accounts<T> { #[serde(alias = "users")] accounts: T }
+    struct Limited { id: u8, limit: Option<u8> }
+}
+
+#[test]
+fn a_renamed_zero_or_key_is_lost_below_an_alias() {
+    stored! {
+        struct Sparse { #[serde(default, skip_serializing_if = "Option::is_none")] limit: Option<u8> }
+        struct Blocked { #[serde(default)] blocked: BTreeMap<String, u8> }
+        enum Role { #[serde(alias = "User")] Account(Limited) }
+    }
+
+    let user = json!({"id": 1, "quota": 0});
+    let users = json!({"users": [{"id": 2, "quota": null}, user]});
+    assert_in_each_form!(lost::<Accounts<Vec<Limited>>>(=> users), "users.quota");
+    assert_in_each_form!(lost::<Accounts<Sparse>>(=> json!({"users": {"quota": 0}})), "users.quota");
+    assert_in_each_form!(lost::<Accounts<Blocked>>(=> json!({"users": {"banned": {"eve": 0}}})), "users.banned");
+    assert_eq!(lost::<Accounts<BTreeMap<String, Limited>>>(&json!({"users": {"ann": user}})), "users.quota");
+    assert_eq!(lost::<Accounts<Accounts<Limited>>>(&json!({"users": {"users": user}})), "users.users.quota");
+    assert_eq!(lost::<Role>(&json!({"User": user})), "User.quota");
+
+    // Another struct had the new name before.
+    stored! { struct Two { a: Limited, b: Limited } }
+    assert_eq!(lost::<Accounts<Two>>(&json!({"users": {"a": user, "b": {"id": 2, "limit": 3}}})), "users.a.quota");
+}
+
+#[test]
+fn a_zero_below_an_alias_or_an_obsolete_field_is_not_lost_if_no_new_field_would_keep_it() {
+    stored! {
+        struct Bare { id: u8 }
+        struct Aliased { id: u8, #[serde(alias = "quota")] share: Option<u8>, limit: Option<u8> }
+        struct Beside { #[serde(alias = "users")] accounts: Bare, #[serde(default = "limited")] new: Limited }
+        struct Obsolete {
+            #[serde(default, skip_serializing, rename = "users")] _users: Option<Limited>,
+            #[serde(default = "limited")] new: Limited,
+        }
+    }
+    fn limited() -> Limited {
+        Limited { id: 1, limit: None }
+    }
+
+    let stored = json!({"users": {"id": 1, "quota": 0}});
+    assert_in_each_form!(lost::<Accounts<Bare>>(=> stored.clone()), "");
+    assert_in_each_form!(lost::<Accounts<Aliased>>(=> stored.clone()), "");
+    assert_in_each_form!(lost::<Beside>(=> stored.clone()), "");
+    assert_in_each_form!(lost::<Obsolete>(=> stored.clone()), "");
+
+    // An emptied field is deleted below an alias, and no struct gains one.
+    let users = json!({"users": [{"id": 1, "quota": 0}, {"id": 0, "limit": 0}]});
+    let bytes = to_bytes(&(&users, tagged(users.clone()), "a".repeat(2 << 20))).expect("encoded");
+    type Users = Accounts<(Bare, Limited)>;
+    InMemory::new(Any::<(Users, Tagged<Users>, String)>(None)).restore(&mut &*bytes).expect("one pass will do");
+}
+
 #[test]
 fn a_variant_that_is_read_as_other_is_lost() {
     stored! {
