@@ -71,14 +71,17 @@ pub(super) fn is_marked(head: &[u8]) -> bool {
 ///
 /// The usual `deserialize_with` of a patch reads an `Option<T>`, and adds the outer `Some` itself. It must get a `None`
 /// for `Some(None)`. The decoder sees that from the requested type, but not within serde's buffer.
+/// A state is read in the first of these ways that keeps the most `Some(None)`.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Marks {
     Exact,
-    /// Each `None` loses one `Some`. This is for a state that otherwise fails, or keeps fewer `Some(None)`.
+    /// Each `None` that goes into serde's buffer loses one `Some`.
+    WithoutOuterSomeInBuffers,
+    /// Every `None` does, for a patch whose inner `Option` is wrapped.
     WithoutOuterSome,
 }
 
-/// Also fails if the state lacks a stored `Some(None)`, since the other way to read [`Marks`] may keep it.
+/// Also fails if the state lacks a stored `Some(None)`, since another way to read [`Marks`] may keep it.
 pub(super) fn read_stream<'de, S>(seed: S, stream: impl BufRead + 'de) -> io::Result<S::Value>
 where
     S: DeserializeSeed<'de, Value: Serialize>,
@@ -290,12 +293,21 @@ impl<'de> Input<'de> {
     }
 
     /// Reads the rest of a mark. `is_single` says that the type has asked for an `Option` that holds no other.
-    fn take_mark<D: Deserializer<'de>>(&self, decoder: D, is_single: bool) -> Result<Nil<D::Error>, D::Error> {
+    fn take_mark<D: Deserializer<'de>>(
+        &self,
+        decoder: D,
+        is_single: bool,
+        is_buffered: bool,
+    ) -> Result<Nil<D::Error>, D::Error> {
         decoder.deserialize_ignored_any(IgnoredAny)?;
         let mark = self.latest.get();
         self.nones.update(|nones| nones + usize::from(mark & IS_NONE != 0));
-        let adds_outer_some =
-            (is_single && mark & IS_NESTED != 0) || (self.marks == Marks::WithoutOuterSome && mark & IS_NONE != 0);
+        let is_patch = match self.marks {
+            Marks::Exact => false,
+            Marks::WithoutOuterSomeInBuffers => is_buffered,
+            Marks::WithoutOuterSome => true,
+        };
+        let adds_outer_some = (is_single && mark & IS_NESTED != 0) || (is_patch && mark & IS_NONE != 0);
         Ok(Nil::within((mark & SOMES).saturating_sub(adds_outer_some.into())))
     }
 
@@ -394,7 +406,7 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Unmarking<'_, 'de, X> {
             return self.inner.visit_some(self.input.unmarking(decoder));
         }
         let is_single = within_option(type_name::<X::Value>()).is_some_and(|held| within_option(held).is_none());
-        self.input.take_mark(decoder, is_single)?.deserialize_option(self.inner)
+        self.input.take_mark(decoder, is_single, false)?.deserialize_option(self.inner)
     }
 
     /// The decoder also presents an extension in this way.
@@ -402,7 +414,7 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Unmarking<'_, 'de, X> {
         if !self.input.is_at_mark() {
             return self.inner.visit_newtype_struct(self.input.unmarking(decoder));
         }
-        let nil = self.input.take_mark(decoder, false)?;
+        let nil = self.input.take_mark(decoder, false, self.takes_any)?;
         if self.takes_any { nil.deserialize_any(self.inner) } else { self.inner.visit_unit() }
     }
 }

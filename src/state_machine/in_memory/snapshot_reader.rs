@@ -8,6 +8,7 @@
 //! The same happens if a value seems to be lost in serde's buffer, since only further decodings can tell, and if
 //! the type does not take a [mark](super::nil_marks) as it is.
 
+use std::cmp::Reverse;
 use std::fmt::Display;
 use std::io::{self, BufReader, Read};
 use std::marker::PhantomData;
@@ -99,8 +100,9 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     from.read_to_end(&mut bytes).map_err(unread)?;
     // Each of these states is dropped before the next one is decoded.
     let kept = |marks| read_whole::<T>(&bytes, marks, &mut Tracker::default()).ok().as_ref().map(count_some_nones);
-    let adds_outer_some = nil_marks::is_marked(&bytes) && kept(Marks::WithoutOuterSome) > kept(Marks::Exact);
-    let marks = if adds_outer_some { Marks::WithoutOuterSome } else { Marks::Exact };
+    let ways = [Marks::Exact, Marks::WithoutOuterSomeInBuffers, Marks::WithoutOuterSome];
+    let ways = ways.into_iter().filter(|_| nil_marks::is_marked(&bytes));
+    let marks = ways.min_by_key(|marks| Reverse(kept(*marks))).unwrap_or(Marks::Exact);
 
     let (state, stored) = decode(|tracker| read_whole::<T>(&bytes, marks, tracker))?;
     let lost = stored.losses(&state, counted, &mut prober(&state, |tracker| read_whole(&bytes, marks, tracker)));

@@ -122,9 +122,6 @@ fn a_patch_that_adds_its_outer_some_reads_back() {
             value: Option<Value>,
         }
     }
-    fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(decoder: D) -> Result<Option<T>, D::Error> {
-        T::deserialize(decoder).map(Some)
-    }
 
     let patch = Patch { mail: Some(None), value: Some(Value::Null) };
     assert_reads_back_in_each_form((patch.clone(), Some(Value::Null)));
@@ -146,14 +143,39 @@ fn a_patch_reads_back_from_a_buffer_although_its_type_would_take_the_outer_some_
         #[serde(untagged)]
         enum OrOther { Patch(Patch<u8>), Other(Value) }
     }
-    fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(decoder: D) -> Result<Option<T>, D::Error> {
-        T::deserialize(decoder).map(Some)
-    }
 
     let cleared = Patch::<Value> { field: Some(None) };
     assert_reads_back_in_each_form([cleared.clone(), Patch { field: Some(Some(Value::Null)) }]);
     assert_reads_back((Flat { inner: cleared }, "a".repeat(2 << 20)));
     assert_reads_back(OrOther::Patch(Patch { field: Some(None) }));
+}
+
+stored! {
+    #[serde(bound(deserialize = "T: Deserialize<'de>"))]
+    struct Cleared<T> {
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+        field: Option<T>,
+    }
+}
+
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(decoder: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(decoder).map(Some)
+}
+
+#[test]
+fn a_plain_some_none_reads_back_beside_a_patch_in_a_buffer() {
+    let plain = (Field { field: Some(None::<u8>) }, Some(Some(None::<u8>)), Some(Newtype(None::<u8>)));
+    let patch = Cleared { field: Some(None::<u8>) };
+    assert_reads_back((Flat { inner: patch.clone() }, plain.clone()));
+    assert_reads_back((Internal::Named { field: patch.clone() }, patch, plain.clone(), "a".repeat(2 << 20)));
+    assert_reads_back((Untagged::Named { field: Cleared { field: Some(None::<Value>) } }, plain));
+}
+
+#[test]
+fn a_plain_some_none_in_a_buffer_and_a_patch_with_a_wrapped_option_read_back() {
+    let patch = Cleared { field: Some(None::<u8>) };
+    assert_reads_back((Flat { inner: Field { field: Some(None::<u8>) } }, patch.clone()));
+    assert_reads_back((Cleared { field: Some(Newtype(None::<u8>)) }, Flat { inner: patch }));
 }
 
 #[test]
