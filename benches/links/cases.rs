@@ -13,6 +13,8 @@ pub(crate) struct Case {
     /// Bytes of a command.
     pub(crate) bytes: usize,
     pub(crate) nodes: u8,
+    /// Whether conveyor-raft's clients call a follower. Those of openraft always call its leader.
+    pub(crate) at_follower: bool,
 }
 
 pub(crate) const CASES: [Case; 7] = [
@@ -29,7 +31,7 @@ pub(crate) const CASES: [Case; 7] = [
 pub(crate) const DISTANT: Case = case(30, 0, 1024, 1 << 10);
 
 pub(crate) const fn case(round_trip_ms: u64, lost_ppm: u64, clients: usize, bytes: usize) -> Case {
-    Case { round_trip_ms, lost_ppm, clients, batch: 1, bytes, nodes: 3 }
+    Case { round_trip_ms, lost_ppm, clients, batch: 1, bytes, nodes: 3, at_follower: false }
 }
 
 impl fmt::Display for Case {
@@ -39,6 +41,9 @@ impl fmt::Display for Case {
         write!(f, "{ms} ms, {lost} % lost, {} x {} B", self.clients, self.bytes)?;
         if self.batch > 1 {
             write!(f, ", batches of {}", self.batch)?;
+        }
+        if self.at_follower {
+            write!(f, ", at a follower")?;
         }
         match self.nodes {
             3 => Ok(()),

@@ -110,8 +110,6 @@ impl<S: StateMachine> Nodes<S> {
         let log = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
         let builder = RaftNode::builder(config).log(log).snapshots(setup.snapshots.clone());
         let builder = builder.direct_writes(setup.direct_writes);
-        // A node hashes a serde state when writes pause. Here they pause only while another cluster is measured.
-        let builder = builder.compare_fingerprints(false);
         let bind = Arc::clone(&setup.bind);
         let node = builder.start_over((self.initial)(), cluster, move |options, sink| {
             let transport = bind(options, sink)?;
@@ -147,7 +145,7 @@ impl<S: StateMachine> Nodes<S> {
 impl Nodes {
     pub(crate) async fn start(folder: &Path, setup: Setup) -> Self {
         let padding = setup.padding;
-        Self::start_with(folder, setup, move || Counter { count: 0, padding }).await
+        Self::start_with(folder, setup, move || Counter { padding, ..Counter::default() }).await
     }
 
     pub(crate) fn proposer(&self, node: &RaftNode<Counter>, commands: Commands) -> Arc<Proposer> {

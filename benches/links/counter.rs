@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conveyor_raft::StateMachine;
@@ -10,11 +11,13 @@ use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreEr
 /// Bytes of a response that is sent to a follower.
 const RESPONSE: usize = 128;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Counter {
     pub(crate) count: u64,
     /// Bytes that are added to its snapshots.
     pub(crate) padding: u64,
+    /// How long it sleeps for each command.
+    pub(crate) delay: Duration,
 }
 
 impl StateMachine for Counter {
@@ -40,6 +43,9 @@ impl StateMachine for Counter {
     }
 
     fn apply(&mut self, _: &ApplyContext, _: Bytes) -> u64 {
+        if !self.delay.is_zero() {
+            std::thread::sleep(self.delay);
+        }
         self.count += 1;
         self.count
     }

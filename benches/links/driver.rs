@@ -82,7 +82,7 @@ pub(crate) fn track() {
     let mut group = harness::group(&mut criterion, "steady");
     group.throughput(Throughput::Elements(commands));
     group.bench_function("driver", |bencher| {
-        let counter = |_| Counter { count: 0, padding: 0 };
+        let counter = |_| Counter::default();
         let cluster = cluster.get_or_insert_with(|| runtime.block_on(TestCluster::start(3, counter)));
         let batch = || commit(&runtime, cluster, commands);
         bencher.iter_custom(|count| harness::undisturbed(count, batch));

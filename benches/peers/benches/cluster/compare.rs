@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-use crate::batches::Batching::{Pipeline, ProposeBatch};
+use crate::calls::Call;
 use crate::cases::{CASES, Case, case};
 use crate::forwarder::{JUMBO_MTU, Link};
 use crate::openraft_cluster::Parts::{Deployed, Minimal};
@@ -14,12 +14,16 @@ use crate::sides::{Library, Sample, Settings, Side};
 pub(crate) type Named = (&'static str, Library);
 
 pub(crate) const SIDES: [Named; 5] = [
-    ("conveyor-raft", Library::Ours(Settings::Defaults, None)),
-    ("conveyor-raft, LZ4", Library::Ours(Settings::Lz4, None)),
+    ("conveyor-raft", Library::Ours(Settings::Defaults, Call::Propose)),
+    ("conveyor-raft, LZ4", Library::Ours(Settings::Lz4, Call::Propose)),
     ("openraft, tonic and raft-log", Library::Openraft(Deployed, "cubic")),
     ("openraft, minimal", Library::Openraft(Minimal, "cubic")),
-    ("conveyor-raft, direct writes", Library::Ours(Settings::DirectWrites, None)),
+    ("conveyor-raft, direct writes", Library::Ours(Settings::DirectWrites, Call::Propose)),
 ];
+const ONCE: Named = ("conveyor-raft, propose_once", Library::Ours(Settings::Defaults, Call::ProposeOnce));
+const NEAR_SIDES: [Named; 6] = [SIDES[0], ONCE, SIDES[1], SIDES[4], SIDES[2], SIDES[3]];
+/// LZ4 and direct writes are for much load.
+const PLAIN_SIDES: [Named; 4] = [SIDES[0], ONCE, SIDES[2], SIDES[3]];
 /// Between regions the minimal side gets the congestion control that suits such links best.
 const WITH_BBR: Named = ("openraft, minimal, TCP BBR", Library::Openraft(Minimal, "bbr"));
 const DISTANT_SIDES: [Named; 4] = [SIDES[0], SIDES[1], SIDES[2], WITH_BBR];
@@ -31,21 +35,48 @@ const LASTING: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)
 /// Most services have few commands in flight.
 const FEW_CLIENTS: [usize; 3] = [1, 16, 128];
 
-const BATCH_SIDES: [Named; 3] = [
-    ("conveyor-raft, pipelines", Library::Ours(Settings::Defaults, Some(Pipeline))),
-    ("conveyor-raft, propose_batch", Library::Ours(Settings::Defaults, Some(ProposeBatch))),
-    SIDES[3],
+const PACKED: Named = ("openraft, minimal, packed by hand", Library::PackedOpenraft);
+const BATCH_ROWS: [(Case, Settings); 12] = [
+    (batched(32, 256, 16), Settings::Defaults),
+    (batched(4, 10_000, 16), Settings::Defaults),
+    (Case { at_follower: true, ..batched(32, 256, 16) }, Settings::Defaults),
+    (batched(32, 256, 128), Settings::Defaults),
+    (batched(32, 256, 128), Settings::Lz4),
+    (batched(32, 256, 1 << 10), Settings::Lz4),
+    (batched(32, 2, 16), Settings::Defaults),
+    (batched(32, 30, 16), Settings::Defaults),
+    (batched(1, 10_000, 16), Settings::Defaults),
+    (batched(1, 200_000, 16), Settings::Defaults),
+    (batched(32, 256, 1 << 10), Settings::Defaults),
+    (batched(4, 32, 64 << 10), Settings::Defaults),
 ];
-const BATCH_CASES: [Case; 5] = [
-    Case { batch: 256, ..case(1, 0, 32, 16) },
-    Case { batch: 256, ..case(1, 0, 32, 128) },
-    Case { batch: 256, ..case(1, 0, 32, 1 << 10) },
-    Case { batch: 3, ..case(1, 0, 32, 16) },
-    // The pipelines of 32 clients would exceed `Budgets::queued`, and the leader would refuse commands.
-    Case { batch: 10_000, ..case(1, 0, 4, 16) },
-];
-/// The lead and the span with batches. Only whole ones count, so the span must hold many.
-const BATCH_TIMING: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(1500)];
+/// A pipeline does not wait for room, so the leader would refuse some of the commands of a longer batch.
+const LONGEST_PIPELINE: usize = 10_000;
+
+pub(crate) const fn batched(clients: usize, batch: usize, bytes: usize) -> Case {
+    Case { batch, ..case(1, 0, clients, bytes) }
+}
+
+/// The measured span of a turn: that of `PEERS_TURN_MS`, or else the usual one.
+pub(crate) fn span(usual_ms: u64) -> Duration {
+    let millis = std::env::var("PEERS_TURN_MS").map_or(usual_ms, |text| text.parse().expect("a number"));
+    Duration::from_millis(millis)
+}
+
+/// The sides that `PEERS_SIDES` names, or all.
+fn wanted(sides: &[(Named, Link)]) -> Vec<(Named, Link)> {
+    let Ok(keys) = std::env::var("PEERS_SIDES") else {
+        return sides.to_vec();
+    };
+    let mut wanted = sides.to_vec();
+    wanted.retain(|((_, library), _)| keys.split(',').any(|key| key == library.key()));
+
+    let known: Vec<_> = sides.iter().map(|((_, library), _)| library.key()).collect();
+    for key in keys.split(',').filter(|key| !known.contains(key)) {
+        println!("this row has no side {key:?}, only {known:?}");
+    }
+    wanted
+}
 
 /// The least, the median and the greatest.
 pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
@@ -77,19 +108,33 @@ fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     match library {
         Library::Ours(..) => println!(", {:.1} in one thread", spread(|sample| sample.busiest_us)[1]),
         // The tasks of openraft move between threads.
-        Library::Openraft(..) => println!(),
+        Library::Openraft(..) | Library::PackedOpenraft => println!(),
+    }
+}
+
+/// Prints the rate of each of our sides as a ratio to each of openraft's. A ratio is taken within each round, whose
+/// samples met the most similar disturbances.
+fn report_ratios(case: Case, libraries: &[(Named, Link)], samples: &[Vec<Sample>]) {
+    let sides = libraries.iter().map(|(named, _)| *named).zip(samples);
+    let (ours, theirs): (Vec<_>, Vec<_>) = sides.partition(|((_, library), _)| matches!(library, Library::Ours(..)));
+    for ((name, _), ours) in &ours {
+        for ((peer, _), theirs) in &theirs {
+            let ratios = ours.iter().zip(theirs.iter()).map(|(ours, theirs)| ours.per_second / theirs.per_second);
+            let [low, ratio, high] = spread(ratios);
+            println!("ratio, {case}: {name}: {ratio:.2} ({low:.2} to {high:.2}) of {peer}");
+        }
     }
 }
 
 async fn compare_sides(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], case: Case) {
     let timing = match case.round_trip_ms {
-        0 | 1 => [150, 500],
-        _ => [400, 800],
+        0 | 1 => [Duration::from_millis(150), span(500)],
+        _ => [Duration::from_millis(400), span(800)],
     };
-    take_turns(servers, folder, libraries, case, timing.map(Duration::from_millis), 9).await;
+    take_turns(servers, folder, libraries, case, timing, 9).await;
 }
 
-/// The sides alternate, so that all meet the same disturbances. Returns the samples of each side.
+/// The sides alternate, so that all meet the same disturbances.
 async fn take_turns(
     servers: &Runtime,
     folder: &Path,
@@ -97,16 +142,17 @@ async fn take_turns(
     case: Case,
     timing: [Duration; 2],
     rounds: usize,
-) -> Vec<Vec<Sample>> {
+) {
+    let libraries = &wanted(libraries)[..];
     let mut sides = start(servers, folder, libraries, case, timing).await;
     let samples = take_samples(&mut sides, case, timing, rounds).await;
+    report_ratios(case, libraries, &samples);
     if case.round_trip_ms > 0 {
         let sides = sides.iter().zip(libraries);
         let payloads: Vec<_> = sides.map(|((_, side), (_, link))| side.check_packets(link.mtu)).collect();
         println!("the sides' packets carry {payloads:?} bytes");
     }
     finish(sides).await;
-    samples
 }
 
 /// Starts the sides, and only then warms them up, so that none rests for longer before its first sample.
@@ -154,7 +200,7 @@ async fn finish(sides: Vec<(Named, Side)>) {
 
 /// Each side has one long sample.
 async fn lasting(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], case: Case) {
-    for (named, link) in libraries {
+    for (named, link) in &wanted(libraries) {
         let mut side = Side::start(servers, folder, named.1, case, *link).await;
         Side::fill_logs(&[&side]).await;
         report(case, *named, &[side.run(LASTING).await]);
@@ -163,7 +209,7 @@ async fn lasting(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], 
 }
 
 /// The cases of these rows, counted from 1, or all.
-fn chosen(cases: &[Case], rows: &[usize]) -> impl Iterator<Item = Case> {
+pub(crate) fn chosen<T: Copy>(cases: &[T], rows: &[usize]) -> impl Iterator<Item = T> {
     let chosen = (1..).zip(cases).filter(|(row, _)| rows.is_empty() || rows.contains(row));
     chosen.map(|(_, case)| *case)
 }
@@ -184,7 +230,7 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
                 _ => lasting(servers, folder, &sides, case).await,
             }
         } else {
-            compare_sides(servers, folder, &SIDES.map(|side| (side, link)), case).await;
+            compare_sides(servers, folder, &NEAR_SIDES.map(|side| (side, link)), case).await;
         }
     }
 }
@@ -206,31 +252,35 @@ pub(crate) async fn few_clients(servers: &Runtime, folder: &Path, counts: &[usiz
     let counts = if counts.is_empty() { &FEW_CLIENTS } else { counts };
     for &clients in counts {
         let case = case(1, 0, clients, 128);
-        // LZ4 and direct writes are for large batches.
-        let sides = [0, 2, 3].map(|nth| (SIDES[nth], Link::of(case)));
+        let sides = PLAIN_SIDES.map(|side| (side, Link::of(case)));
         compare_sides(servers, folder, &sides, case).await;
     }
 }
 
-/// Measures these rows of [`BATCH_CASES`], counted from 1, or all. Rates count commands, and latencies are of whole
-/// batches. A ratio is taken within each round, whose samples met the most similar disturbances.
+/// Measures these rows of [`BATCH_ROWS`], counted from 1, or all. Rates count commands, and latencies are of whole
+/// batches.
 pub(crate) async fn batches(servers: &Runtime, folder: &Path, rows: &[usize]) {
-    for case in chosen(&BATCH_CASES, rows) {
-        let sides = BATCH_SIDES.map(|side| (side, Link::of(case)));
-        let samples = take_turns(servers, folder, &sides, case, BATCH_TIMING, 3).await;
-
-        let (openraft, ours) = samples.split_last().expect("openraft is the last side");
-        for ((name, _), ours) in BATCH_SIDES.iter().zip(ours) {
-            let ratios = ours.iter().zip(openraft).map(|(ours, theirs)| ours.per_second / theirs.per_second);
-            let [low, ratio, high] = spread(ratios);
-            println!("counter, {case}: {name}: {ratio:.2} times the minimal openraft ({low:.2} to {high:.2})");
+    for (case, settings) in chosen(&BATCH_ROWS, rows) {
+        let [batch, pipeline] = match settings {
+            Settings::Lz4 => ["conveyor-raft, propose_batch, LZ4", "conveyor-raft, pipelines, LZ4"],
+            _ => ["conveyor-raft, propose_batch", "conveyor-raft, pipelines"],
+        };
+        let mut sides: Vec<Named> = vec![(batch, Library::Ours(settings, Call::ProposeBatch))];
+        if case.batch <= LONGEST_PIPELINE {
+            sides.push((pipeline, Library::Ours(settings, Call::Pipeline)));
         }
+        sides.extend([SIDES[2], SIDES[3], PACKED]);
+        let sides: Vec<_> = sides.into_iter().map(|side| (side, Link::of(case))).collect();
+
+        // Only whole batches count, so a turn must hold some.
+        let usual_ms = if case.batch > 100_000 { 4000 } else { 800 };
+        take_turns(servers, folder, &sides, case, [Duration::from_millis(200), span(usual_ms)], 5).await;
     }
 }
 
 pub(crate) async fn loopback(servers: &Runtime, folder: &Path) {
     for case in [1, 64, 1024].map(|clients| case(0, 0, clients, 128)) {
-        let sides = [0, 2, 3].map(|nth| (SIDES[nth], Link::of(case)));
+        let sides = PLAIN_SIDES.map(|side| (side, Link::of(case)));
         compare_sides(servers, folder, &sides, case).await;
     }
 }

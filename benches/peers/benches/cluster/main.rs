@@ -22,9 +22,10 @@ mod random;
 #[path = "../../../links/threads.rs"]
 mod threads;
 
-mod batches;
+mod calls;
 mod compare;
 mod compression;
+mod flood;
 mod forwarder;
 mod map_row;
 mod namespace;
@@ -65,10 +66,11 @@ fn main() {
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder, &numbers)),
         Some("clients") => clients.block_on(compare::few_clients(&servers, folder, &numbers)),
         Some("batches") => clients.block_on(compare::batches(&servers, folder, &numbers)),
+        Some("flood") => clients.block_on(flood::measure(&servers, folder, &numbers)),
         Some("compression") => clients.block_on(compression::measure(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
         _ => {
-            eprintln!("name a part: map, network, jumbo, clients, batches, compression or loopback");
+            eprintln!("name a part: map, network, jumbo, clients, batches, flood, compression or loopback");
             std::process::exit(2);
         }
     }

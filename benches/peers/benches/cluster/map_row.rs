@@ -133,6 +133,7 @@ impl Side {
                 let hosts = network.hosts.clone();
                 Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), CASE).await)
             }
+            Library::PackedOpenraft => unreachable!("the map has no batches"),
         };
         let warm_up = INTERVAL / 2;
         cluster.run(KEYS, warm_up).await;

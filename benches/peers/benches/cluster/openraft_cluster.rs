@@ -26,7 +26,7 @@ use crate::map::{self, KEYS, Keys, Tree};
 use crate::namespace::Host;
 use crate::openraft_durable::DurableLog;
 use crate::openraft_grpc::{self, Client};
-use crate::openraft_machine::{Machine, put};
+use crate::openraft_machine::{Machine, pack, put};
 use crate::openraft_network::{Node, Peers, Route, linearize, socket};
 use crate::openraft_store::Command;
 use crate::openraft_synced::SyncedLog;
@@ -39,6 +39,8 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 #[derive(Clone, Copy)]
 pub(crate) enum State {
     Counter,
+    /// A counter that gets each batch as one entry.
+    PackedCounter,
     /// With the entries from one snapshot to the next.
     Map(u64),
 }
@@ -63,6 +65,7 @@ pub(crate) struct OpenraftCluster {
     commands: Commands,
     /// The commands of a proposal.
     batch: usize,
+    packs: bool,
     answered: AtomicU64,
     _folder: TempDir,
 }
@@ -106,6 +109,7 @@ async fn start_node(
 ) -> Result<Member, Box<dyn Error>> {
     let machine = match state {
         State::Counter => Machine::default(),
+        State::PackedCounter => Machine::unpacking(),
         State::Map(_) => Machine::with_map(Tree::full(KEYS), folder.join(format!("node-{id}.snapshot"))),
     };
     let config = config(state);
@@ -167,6 +171,7 @@ impl OpenraftCluster {
             members,
             commands: Commands::of(case.bytes),
             batch: case.batch,
+            packs: matches!(state, State::PackedCounter),
             answered: AtomicU64::new(0),
             _folder: folder,
         }
@@ -209,6 +214,13 @@ impl OpenraftCluster {
         self.answered.fetch_add(responses as u64, Ordering::Relaxed);
     }
 
+    async fn commit_packed(&self) {
+        let packed = pack(self.commands.next_batch(self.batch));
+        let answer = self.members[0].node.client_write(packed).await;
+        answer.expect("the leader keeps leading and takes every command");
+        self.answered.fetch_add(self.batch as u64, Ordering::Relaxed);
+    }
+
     /// Fails unless every node has applied every command that was answered.
     pub(crate) async fn finish(&self) {
         let answered = self.answered.load(Ordering::Relaxed);
@@ -224,7 +236,9 @@ impl OpenraftCluster {
 
 impl Propose for OpenraftCluster {
     async fn propose(&self) {
-        if self.batch > 1 {
+        if self.packs {
+            self.commit_packed().await;
+        } else if self.batch > 1 {
             self.commit_batch().await;
         } else {
             self.commit(Command(self.commands.next())).await;

@@ -31,6 +31,14 @@ pub(crate) fn put(key: &str, value: &str) -> Command {
     Command(bytes.into())
 }
 
+/// A batch as one command. Its parts share an index, and get one response.
+pub(crate) fn pack(commands: impl Iterator<Item = Bytes>) -> Command {
+    let commands: Vec<Bytes> = commands.collect();
+    let mut bytes = Vec::with_capacity(postcard::serialized_size(&commands).expect("a list"));
+    postcard::to_extend(&commands, &mut bytes).expect("a list");
+    Command(bytes.into())
+}
+
 #[derive(Default)]
 struct State {
     applied: Option<LogIdOf<Types>>,
@@ -48,6 +56,15 @@ impl State {
         let (key, value) = postcard::from_bytes(&command.0).map_err(io::Error::other)?;
         Ok(map.0.insert(key, value))
     }
+
+    fn apply_packed(&mut self, packed: &Command) -> io::Result<Option<String>> {
+        let commands: Vec<&[u8]> = postcard::from_bytes(&packed.0).map_err(io::Error::other)?;
+        for command in commands {
+            // The other sides also decode each command into a value of its own.
+            self.apply(&std::hint::black_box(Command(Bytes::copy_from_slice(command))))?;
+        }
+        Ok(None)
+    }
 }
 
 #[derive(Default)]
@@ -56,6 +73,8 @@ struct Shared {
     newest: Mutex<Option<Snapshot>>,
     /// Where a map's snapshot is written. A counter's is only kept in memory.
     file: Option<PathBuf>,
+    /// Whether its commands are made by [`pack`].
+    unpacks: bool,
     /// The state's count, for those who must not wait for its lock.
     commands: AtomicU64,
     snapshots: AtomicU64,
@@ -72,6 +91,10 @@ impl Machine {
             file: Some(snapshot_file),
             ..Shared::default()
         }))
+    }
+
+    pub(crate) fn unpacking() -> Self {
+        Self(Arc::new(Shared { unpacks: true, ..Shared::default() }))
     }
 
     /// Commands applied so far.
@@ -161,6 +184,7 @@ impl RaftStateMachine<Types> for Machine {
             state.applied = Some(entry.log_id);
             let previous = match entry.payload {
                 EntryPayload::Blank => None,
+                EntryPayload::Normal(packed) if self.0.unpacks => state.apply_packed(&packed)?,
                 EntryPayload::Normal(command) => state.apply(&command)?,
                 EntryPayload::Membership(members) => {
                     state.membership = StoredMembershipOf::<Types>::new(Some(entry.log_id), members);

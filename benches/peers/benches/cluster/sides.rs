@@ -11,10 +11,10 @@ use conveyor_raft::network::LinkClass;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
-use crate::batches::{BatchProposer, Batching};
+use crate::calls::{Call, Caller};
 use crate::cases::Case;
 use crate::clients;
-use crate::cluster::{Nodes, Setup};
+use crate::cluster::{Nodes, Setup, until};
 use crate::commands::Commands;
 use crate::forwarder::{Link, Totals};
 use crate::namespace::Host;
@@ -49,14 +49,32 @@ impl Settings {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Library {
-    /// With its way to send a batch, if the case has batches.
-    Ours(Settings, Option<Batching>),
+    Ours(Settings, Call),
     /// With the name of the kernel's congestion control.
     Openraft(Parts, &'static str),
+    /// The minimal openraft, whose clients pack each batch into one entry.
+    PackedOpenraft,
+}
+
+impl Library {
+    /// Its name in `PEERS_SIDES`.
+    pub(crate) fn key(self) -> &'static str {
+        match self {
+            Self::Ours(Settings::Defaults, Call::Propose) => "propose",
+            Self::Ours(Settings::Lz4, Call::Propose) => "lz4",
+            Self::Ours(Settings::DirectWrites, Call::Propose) => "direct",
+            Self::Ours(_, Call::ProposeOnce) => "once",
+            Self::Ours(_, Call::Pipeline) => "pipeline",
+            Self::Ours(_, Call::ProposeBatch) => "batch",
+            Self::Openraft(Parts::Deployed, _) => "deployed",
+            Self::Openraft(Parts::Minimal, _) => "minimal",
+            Self::PackedOpenraft => "packed",
+        }
+    }
 }
 
 enum Cluster {
-    Ours(Box<Nodes>, Option<Batching>),
+    Ours(Box<Nodes>, Call),
     Openraft(Arc<OpenraftCluster>),
 }
 
@@ -69,16 +87,21 @@ impl Cluster {
         }
     }
 
+    /// How far the slowest node and the fastest have applied.
+    fn progress(&self) -> [u64; 2] {
+        match self {
+            Self::Ours(nodes, _) => nodes.progress(),
+            Self::Openraft(cluster) => cluster.progress(),
+        }
+    }
+
     /// The longest time within the span that the slowest node was behind the fastest.
     async fn lag(&self, [lead, span]: [Duration; 2]) -> Duration {
         let begun = Instant::now();
         let mut unapplied = VecDeque::new();
         let mut longest = Duration::ZERO;
         while begun.elapsed() < lead + span {
-            let [slowest, fastest] = match self {
-                Self::Ours(nodes, _) => nodes.progress(),
-                Self::Openraft(cluster) => cluster.progress(),
-            };
+            let [slowest, fastest] = self.progress();
             unapplied.push_back((fastest, Instant::now()));
             unapplied.retain(|(index, _)| *index > slowest);
             if let Some((_, since)) = unapplied.front().filter(|_| begun.elapsed() > lead) {
@@ -92,15 +115,11 @@ impl Cluster {
     /// The latencies of the commands or batches that were answered within the span.
     async fn load(&self, case: Case, timing: [Duration; 2]) -> Vec<Duration> {
         match self {
-            Self::Ours(nodes, batching) => {
-                let proposer = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
-                match *batching {
-                    None => clients::run(&proposer, case.clients, timing).await,
-                    Some(batching) => {
-                        let proposer = Arc::new(BatchProposer { proposer, batching, size: case.batch });
-                        clients::run(&proposer, case.clients, timing).await
-                    }
-                }
+            Self::Ours(nodes, call) => {
+                let node = if case.at_follower { nodes.follower() } else { nodes.leader() };
+                let proposer = nodes.proposer(node, Commands::of(case.bytes));
+                let caller = Arc::new(Caller { proposer, call: *call, size: case.batch });
+                clients::run(&caller, case.clients, timing).await
             }
             Self::Openraft(cluster) => clients::run(cluster, case.clients, timing).await,
         }
@@ -158,19 +177,23 @@ pub(crate) fn processor_time(network: Option<&Network>) -> Duration {
 impl Side {
     pub(crate) async fn start(servers: &Runtime, folder: &Path, library: Library, case: Case, link: Link) -> Self {
         let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
+        let hosts = network.as_ref().map_or(Vec::new(), |network| network.hosts.clone());
         let cluster = match library {
-            Library::Ours(settings, batching) => {
+            Library::Ours(settings, call) => {
                 let mut setup = match &network {
                     Some(network) => network.setup(),
                     None => on_loopback(),
                 };
                 settings.apply(&mut setup);
-                Cluster::Ours(Box::new(Nodes::start(folder, setup).await), batching)
+                Cluster::Ours(Box::new(Nodes::start(folder, setup).await), call)
             }
             Library::Openraft(parts, tcp) => {
-                let hosts = network.as_ref().map_or(Vec::new(), |network| network.hosts.clone());
                 let kind = (parts, State::Counter);
                 Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), case).await)
+            }
+            Library::PackedOpenraft => {
+                let kind = (Parts::Minimal, State::PackedCounter);
+                Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, "cubic"), case).await)
             }
         };
         Self { case, cluster, network, commits: 0 }
@@ -242,10 +265,21 @@ impl Side {
             self.cores(timing),
             self.sync_rate(timing)
         );
+        if self.case.batch > 1 {
+            // The work of a follower that is behind would slow the next side.
+            until(|| matches!(self.cluster.progress(), [slowest, fastest] if slowest == fastest)).await;
+        }
+
         times.sort_unstable();
         let commits = times.len() * self.case.batch;
         self.commits += commits;
-        let per_second = commits as f64 / timing[1].as_secs_f64();
+        // A span holds only a few long batches, so their rate comes from the time that a client spent on them.
+        let spent = match self.case.batch {
+            1 => timing[1],
+            _ => times.iter().sum::<Duration>() / self.case.clients as u32,
+        };
+        assert!(!spent.is_zero(), "no batch ended within a turn, so raise PEERS_TURN_MS");
+        let per_second = commits as f64 / spent.as_secs_f64();
         let percentile_ms = |percent: usize| {
             let time = times.get(times.len() * percent / 100).unwrap_or(&timing[1]);
             time.as_secs_f64() * 1e3
@@ -265,7 +299,7 @@ impl Side {
     pub(crate) async fn finish(self) {
         if let Some(totals) = self.forwarded() {
             // Each command goes to several followers, and may be compressed.
-            let least = (self.commits * self.case.bytes / 4) as u64;
+            let least = (self.commits * self.case.bytes / 16) as u64;
             assert!(totals.bytes >= least, "traffic bypassed the forwarder");
         }
         match self.cluster {

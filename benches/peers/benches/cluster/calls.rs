@@ -1,4 +1,4 @@
-//! The ways to send conveyor-raft a batch.
+//! The ways to send conveyor-raft commands.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,27 +9,34 @@ use crate::clients::Propose;
 use crate::cluster::{OPTIONS, Proposer, TIMEOUT};
 
 #[derive(Clone, Copy)]
-pub(crate) enum Batching {
+pub(crate) enum Call {
+    Propose,
+    ProposeOnce,
     /// A pipeline for each batch. It has no session, and neither has openraft.
     Pipeline,
     ProposeBatch,
 }
 
-pub(crate) struct BatchProposer {
+pub(crate) struct Caller {
     pub(crate) proposer: Arc<Proposer>,
-    pub(crate) batching: Batching,
+    pub(crate) call: Call,
     /// The commands of a batch.
     pub(crate) size: usize,
 }
 
-impl Propose for BatchProposer {
+impl Propose for Caller {
     async fn propose(&self) {
         let Proposer { node, commands, answered } = &*self.proposer;
-        let commands = commands.next_batch(self.size);
-        let responses = match self.batching {
-            Batching::Pipeline => {
+        let responses = match self.call {
+            Call::Propose => return self.proposer.propose().await,
+            Call::ProposeOnce => {
+                let answer = node.propose_once_within(commands.next(), TIMEOUT).await;
+                answer.expect("the leader takes every command");
+                1
+            }
+            Call::Pipeline => {
                 let (pipeline, mut outcomes) = node.pipeline();
-                for (ticket, command) in (0..).zip(commands) {
+                for (ticket, command) in (0..).zip(commands.next_batch(self.size)) {
                     pipeline.submit(PipelineTicket { ticket, ..Default::default() }, &command, OPTIONS);
                 }
                 drop(pipeline);
@@ -41,8 +48,9 @@ impl Propose for BatchProposer {
                 }
                 received.len()
             }
-            Batching::ProposeBatch => {
-                let outcomes = node.propose_batch_within(commands.collect(), TIMEOUT).await;
+            Call::ProposeBatch => {
+                let batch = commands.next_batch(self.size).collect();
+                let outcomes = node.propose_batch_within(batch, TIMEOUT).await;
                 outcomes.expect("the leader takes every command").iter().flatten().count()
             }
         };
