@@ -126,6 +126,7 @@ mod labels;
 pub mod network;
 pub mod node;
 mod os;
+mod pki;
 pub mod proto;
 pub mod quic;
 // The router's files lie with the rest of Conveyor's control plane.

@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use super::ClientOptions;
 use crate::grpc::{EdgeFiles, EdgeIdentity, ExpectedServer};
-use crate::quic::KeyAccess;
-use crate::quic::company::{CaBundle, CompanyCertificate};
+use crate::pki::certs::key_file::KeyAccess;
+use crate::pki::company::{CaBundle, CompanyCertificate};
 use crate::text::{parse_toml, read_text};
 
 /// Why the settings of a client cannot be used. Its text is one line that names the file and the cause.

@@ -7,10 +7,10 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use crate::commands::output::{self, FormatArgs, say};
-use crate::quic::Secret;
-use crate::quic::certs::{
+use crate::pki::certs::{
     self, CertificateInfo, CertsReport, ClusterCa, InitOptions, LEAF_DAYS, Revoke, Rotation, RotationStep,
 };
+use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{SECRET_VARIABLE, edge_hosts};
 use crate::server::units::Unit;

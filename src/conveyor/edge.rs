@@ -14,13 +14,13 @@ use super::api::service::RouterService;
 use crate::backup::{BackupError, BackupStore};
 #[cfg(feature = "conveyor")]
 use crate::grpc::EdgeAddress;
+use crate::grpc::intake::Intake;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::backup::MakeReplica;
 use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, Role};
 use crate::node::RaftNode;
-use crate::node::handle::intake::Intake;
 use crate::node::untyped::replica::any_replica;
 use crate::proto::router_server::{self, Router};
 use crate::router::RouterStateMachine;

@@ -24,7 +24,7 @@ use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint};
 
 use super::tls::{ClientTls, EdgeIdentity, EdgeTlsError, check_edge_of};
-use crate::quic::company::verifier::explain;
+use crate::pki::company::verifier::explain;
 use crate::types::ClusterId;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,13 +6,13 @@ use std::str::FromStr;
 
 use rustls_pki_types::CertificateDer;
 
-use crate::quic::company::{PeerName, StatedName, names_in};
-use crate::quic::{self, ClientRole, Identity};
+use crate::pki::company::{PeerName, StatedName, names_in};
+use crate::pki::identity::{self, ClientRole, Identity};
 use crate::types::ClusterId;
 
 /// What a caller may do. Each role includes those before it.
 ///
-/// This is the role that a service demands. [`quic::Role`] says whom a certificate names, and
+/// This is the role that a service demands. [`quic::Role`](crate::quic::Role) says whom a certificate names, and
 /// [`proto::Role`](crate::proto::Role) whether a node leads or follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
@@ -86,11 +86,11 @@ impl Authentication {
                 format!("the certificate is for cluster {theirs}, this is {cluster}")
             }
             Ok(identity) => match identity.role {
-                quic::Role::Client(role, name) => {
+                identity::Role::Client(role, name) => {
                     let role = role.into();
                     return Self::Client { name, role };
                 }
-                quic::Role::Edge(node) | quic::Role::Peer(node) => {
+                identity::Role::Edge(node) | identity::Role::Peer(node) => {
                     format!("the certificate is that of node {node}, not a client's")
                 }
             },
@@ -135,7 +135,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::quic::certs::generate;
+    use crate::pki::certs::generate;
     use rustls_pki_types::pem::PemObject;
 
     #[test]

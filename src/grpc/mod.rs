@@ -35,6 +35,8 @@ pub(crate) mod frames;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod identity;
 #[cfg(feature = "grpc")]
+pub(crate) mod intake;
+#[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
 pub(crate) mod queries;

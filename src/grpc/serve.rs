@@ -19,9 +19,9 @@ use tracing::Instrument;
 
 use crate::config::limits::{MAX_COMMAND, MAX_LARGE_COMMAND, MAX_QUESTIONS};
 use crate::labels::NodeLabels;
-use crate::node::handle::intake::{Callers, Intake};
 use crate::node::untyped::replica::any_replica;
 use crate::node::{AnyNode, RaftNode, Untyped};
+use crate::pki::company::StatedName;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
 use crate::proto::machine_commands_server::{self, MachineCommands, MachineCommandsServer};
@@ -29,11 +29,11 @@ use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::machine_streams_server;
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
-use crate::quic::company::StatedName;
 use crate::state_machine::{SerdeStateMachine, StateMachine};
 use crate::types::ReplicaId;
 
 use super::identity::Role;
+use super::intake::{Callers, Intake};
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 use super::server::accept::{self, ConnectionLimit};
 use super::server::authorize::Roles;
@@ -131,7 +131,7 @@ impl Edge {
 
     /// Also refuses these certificates, although the files with their lists were refused.
     #[cfg(feature = "server")]
-    pub(crate) fn revoke(&self, more: &crate::quic::certs::revocations::Revocations) {
+    pub(crate) fn revoke(&self, more: &crate::pki::certs::revocations::Revocations) {
         if let Some(trust) = &self.trust {
             trust.revoke(more);
         }

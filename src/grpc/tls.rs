@@ -20,13 +20,15 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 
-use crate::quic::certs::expiry::{self, End};
-use crate::quic::certs::is_ca_from_secret;
-use crate::quic::certs::revocations::Revocations;
-use crate::quic::company::verifier::{ServerRule, Usage, verify_servers};
-use crate::quic::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
-use crate::quic::tls::{Clock, base_provider, pem_objects};
-use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
+use crate::pki::certs::credentials_error::CredentialsError;
+use crate::pki::certs::expiry::{self, End};
+use crate::pki::certs::is_ca_from_secret;
+use crate::pki::certs::key_file::KeyAccess;
+use crate::pki::certs::revocations::Revocations;
+use crate::pki::company::verifier::{ServerRule, Usage, verify_servers};
+use crate::pki::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
+use crate::pki::identity::{Identity, Role};
+use crate::pki::tls::{Clock, base_provider, pem_objects};
 use crate::types::{ClusterId, NodeId};
 use company::Company;
 pub use company::ExpectedServer;
@@ -448,8 +450,8 @@ mod tests {
     use rustls_pki_types::ServerName;
 
     use super::*;
-    use crate::quic::certs::{InitOptions, LEAF_DAYS, Revoke, init, revoke};
-    use crate::quic::company::verifier::Chain;
+    use crate::pki::certs::{InitOptions, LEAF_DAYS, Revoke, init, revoke};
+    use crate::pki::company::verifier::Chain;
 
     #[test]
     fn a_client_refuses_a_node_that_any_list_of_its_ca_names() {

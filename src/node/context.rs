@@ -264,7 +264,7 @@ impl NodeContext {
     }
 
     /// Starts the timer of a command of this kind that is proposed here.
-    pub(super) fn time_proposal(&self, kind: usize) -> ProposalTimer {
+    pub(crate) fn time_proposal(&self, kind: usize) -> ProposalTimer {
         self.proposal_metrics.start(kind)
     }
 

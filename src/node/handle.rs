@@ -1,8 +1,6 @@
 //! [`RaftNode`]: the handle to a node.
 
 mod batch;
-#[cfg(feature = "grpc")]
-pub(crate) mod intake;
 pub(super) mod leadership;
 #[cfg(feature = "testing")]
 mod log_time;
@@ -187,7 +185,7 @@ impl<S> RaftNode<S> {
         self.context().transport.as_ref()
     }
 
-    pub(super) fn context(&self) -> &NodeContext {
+    pub(crate) fn context(&self) -> &NodeContext {
         &self.inner.context
     }
 
@@ -196,7 +194,7 @@ impl<S> RaftNode<S> {
         self.context().footprint.clone()
     }
 
-    pub(super) fn context_handle(&self) -> Arc<NodeContext> {
+    pub(crate) fn context_handle(&self) -> Arc<NodeContext> {
         Arc::clone(&self.inner.context)
     }
 

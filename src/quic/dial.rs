@@ -17,7 +17,6 @@ use tokio::runtime::Handle;
 use super::dial_failures::DialFailures;
 use super::family::warn_of_other_family;
 use super::forward::dialer::forward;
-use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
 use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello, within};
@@ -34,6 +33,7 @@ use crate::concurrency::lock;
 use crate::core::Class;
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, PeerFacts};
 use crate::os;
+use crate::pki::identity::{IdentityError, peer_dns_name};
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, PROTOCOL};
 
@@ -686,8 +686,8 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
+    use crate::pki::certs::generate;
     use crate::quic::TransportOptions;
-    use crate::quic::certs::generate;
     use crate::types::Incarnation;
 
     /// Once the peer has answered, the restart does not depend on time.

@@ -10,14 +10,14 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-use super::certs::credentials::Credentials;
-use super::certs::{GeneratedCerts, generate};
-use super::identity::Identity;
-use super::tls::{Clock, provider};
 use super::{RaftTransport, TransportOptions};
 use crate::concurrency::lock;
 use crate::core::{Class, Heartbeat, Message};
 use crate::network::{EventSink, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
+use crate::pki::certs::credentials::Credentials;
+use crate::pki::certs::{GeneratedCerts, generate};
+use crate::pki::identity::Identity;
+use crate::pki::tls::{Clock, provider};
 use crate::types::{Incarnation, NodeId};
 
 /// Bytes of one edit: the part, the offset and the new value.

@@ -12,13 +12,10 @@
 //!   `refusals` says why others ended. `copies` keeps out the copies of a member's directory.
 //! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and
 //!   `congestion` adapt quinn.
-//! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them. `company`
-//!   has what is needed for certificates from another CA.
+//! * Trust: `reload` replaces the credentials. [`certs`] and [`company`] are in `pki`, which the client edge shares.
 //! * Reports: `stats` and `metrics`.
 
 mod accept;
-pub mod certs;
-pub mod company;
 mod compression;
 mod congestion;
 mod copies;
@@ -29,7 +26,6 @@ mod forward;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
-mod identity;
 mod limits;
 mod link;
 mod loopback;
@@ -42,6 +38,7 @@ mod quality;
 pub mod raw;
 mod refusals;
 mod registration;
+mod reload;
 mod socket;
 mod state;
 mod stats;
@@ -49,23 +46,21 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod threads;
-pub(crate) mod tls;
 mod transport;
 
+pub use crate::pki::certs::credentials::{CredentialFiles, Credentials};
+pub use crate::pki::certs::credentials_error::CredentialsError;
+pub use crate::pki::certs::key_file::KeyAccess;
+pub use crate::pki::certs::{Secret, SecretError};
+pub use crate::pki::identity::{ClientRole, Identity, IdentityError, Role};
+pub use crate::pki::{certs, company};
 pub use accept::RaftTransportService;
-pub use certs::credentials::{CredentialFiles, Credentials};
-pub use certs::credentials_error::CredentialsError;
-pub use certs::key_file::KeyAccess;
-pub use certs::reload::{ReloadError, ReloadReport};
-pub use certs::{Secret, SecretError};
 pub use compression::PeerCompression;
 pub use congestion::CongestionControl;
-#[cfg(feature = "grpc")]
-pub(crate) use identity::is_name;
-pub use identity::{ClientRole, Identity, IdentityError, Role};
 #[cfg(feature = "client")]
 pub(crate) use names::resolve;
 pub use options::TransportOptions;
+pub use reload::{ReloadError, ReloadReport};
 pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
 pub(crate) use threads::default_threads;

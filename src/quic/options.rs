@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::certs::credentials::Credentials;
 use super::congestion::CongestionControl;
 use super::limits::{IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, JUMBO_MTU, Mtu, Tuning};
 use crate::network::LocalFacts;
+use crate::pki::certs::credentials::Credentials;
 use crate::types::Incarnation;
 
 /// Settings of a [`RaftTransport`](super::RaftTransport).

@@ -10,14 +10,14 @@ use quinn::{AsyncUdpSocket, Connection, Endpoint, TransportConfig};
 use tokio::runtime::Handle;
 
 use super::TransportOptions;
-use super::certs::reload::server_config;
 use super::dial::client_config;
-use super::identity::peer_dns_name;
 use super::limits::{Side, transport_config, widen};
 use super::options::{payload, tuning};
+use super::reload::server_config;
 use super::socket::BatchSocket;
 use super::transport::new_endpoint;
 use crate::network::LinkClass;
+use crate::pki::identity::peer_dns_name;
 use crate::types::NodeId;
 
 /// One end: it accepts and dials.

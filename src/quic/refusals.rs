@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use quinn::ConnectionError;
 
-use super::company::verifier::explain;
-use super::identity::IdentityError;
 use crate::concurrency::lock;
+use crate::pki::company::verifier::explain;
+use crate::pki::identity::IdentityError;
 use crate::types::NodeId;
 use crate::wire::{CloseCode, HelloError, Malformed};
 

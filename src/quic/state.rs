@@ -9,8 +9,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
-use super::certs::credentials::Credentials;
-use super::certs::revocations::Revocations;
 use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
@@ -24,6 +22,8 @@ use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LinkQualities, LocalFacts, NetworkEvent};
+use crate::pki::certs::credentials::Credentials;
+use crate::pki::certs::revocations::Revocations;
 use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::wire::{Compressor, Extensions, FrameLimits};
@@ -251,7 +251,7 @@ pub(super) struct Generation {
 mod tests {
     use super::*;
     use crate::network::PeerAddress;
-    use crate::quic::certs::generate;
+    use crate::pki::certs::generate;
 
     fn at(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))

@@ -6,11 +6,11 @@ use std::time::Duration;
 use quinn::{Endpoint, VarInt};
 use tokio::sync::oneshot;
 
-use super::certs::expiry::ExpiryMonitor;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::quality::QualityMeter;
 use super::state::Shared;
 use crate::concurrency::lock;
+use crate::pki::certs::expiry::ExpiryMonitor;
 use crate::wire::CloseCode;
 
 const PANICKED: &str = "a network thread panicked, which is a bug: acknowledged commands are in the log; restart \

@@ -17,8 +17,6 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::accept::RaftTransportService;
-use super::certs::credentials::Credentials;
-use super::certs::reload::{ReloadError, ReloadReport, server_config};
 use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::dial::Dialer;
@@ -26,6 +24,7 @@ use super::limits::{ETHERNET_MTU, Mtu, Side, transport_config};
 use super::link::Link;
 use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
+use super::reload::{ReloadError, ReloadReport, server_config};
 use super::socket::BatchSocket;
 use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};
@@ -36,6 +35,7 @@ use crate::core::{Class, Message};
 use crate::network::{
     EventSink, Forward, LinkClass, LinkQualities, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
 };
+use crate::pki::certs::credentials::Credentials;
 use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Kind, SECOND_LIFE_RETRY, addresses_fit};
@@ -394,7 +394,7 @@ impl TransportObserver {
 
     /// Also refuses these certificates, although the files with their lists were refused.
     #[cfg(feature = "server")]
-    pub(crate) fn revoke(&self, more: &super::certs::revocations::Revocations) {
+    pub(crate) fn revoke(&self, more: &crate::pki::certs::revocations::Revocations) {
         self.0.revoke(more);
     }
 
@@ -413,7 +413,7 @@ impl TransportObserver {
 
     /// The name of peers, if a company's CAs are trusted.
     #[cfg(feature = "grpc")]
-    pub(crate) fn peer_name(&self) -> Option<super::company::PeerName> {
+    pub(crate) fn peer_name(&self) -> Option<crate::pki::company::PeerName> {
         lock(&self.0.current).credentials.peer_name().cloned()
     }
 
@@ -549,7 +549,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::quic::certs::generate;
+    use crate::pki::certs::generate;
     use crate::types::Incarnation;
 
     #[tokio::test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::config::Config;
 use super::failure::{Context, Failure};
 use crate::grpc::{EdgeIdentity, Role, check_company_roles};
-use crate::quic::company::{CaBundle, CompanyCertificate, PeerName, StatedName, cluster_id};
+use crate::pki::company::{CaBundle, CompanyCertificate, PeerName, StatedName, cluster_id};
 use crate::quic::{Credentials, KeyAccess};
 use crate::types::{ClusterId, NodeId};
 

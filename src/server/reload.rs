@@ -12,7 +12,7 @@ use super::certificates::{Certificates, Decision};
 use super::failure::Failure;
 use crate::grpc::Edge;
 use crate::node::AnyNode;
-use crate::quic::certs::IssueTime;
+use crate::pki::certs::IssueTime;
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -184,7 +184,8 @@ mod tests {
         use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
         use crate::grpc::{EdgeIdentity, connect};
-        use crate::quic::{ClientRole, Secret, certs::ClusterCa, tls::WRONG_CLOCK};
+        use crate::pki::{certs::ClusterCa, tls::WRONG_CLOCK};
+        use crate::quic::{ClientRole, Secret};
 
         let (dir, secret) = (tempfile::tempdir().unwrap(), Secret::generate().unwrap());
         secret.save(dir.path().join("secret")).unwrap();

@@ -22,8 +22,8 @@ use crate::node::start::launch;
 use crate::node::start::volume::check_volume;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{AnyNode, NodeBuilder};
+use crate::pki::company::StatedName;
 use crate::quic::Credentials;
-use crate::quic::company::StatedName;
 use crate::wal::{LogIdentity, LogOptions, check_directory};
 
 /// Closing waits for the disk and the state machine, for this long at most.

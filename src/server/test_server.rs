@@ -14,7 +14,7 @@ use super::handle::Server;
 use crate::client::{Client, ClientOptions};
 use crate::grpc::{EdgeIdentity, Role};
 use crate::node::RaftNode;
-use crate::quic::certs::ClusterCa;
+use crate::pki::certs::ClusterCa;
 use crate::quic::{ClientRole, Secret};
 use crate::state_machine::StateMachine;
 use crate::testing::{POLL, TIMEOUT};

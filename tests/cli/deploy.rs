@@ -450,7 +450,7 @@ fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
     let ignored = file("Dockerfile.dockerignore");
     let at = |name: &str| ignored.lines().position(|line| line == name).expect(name);
     // The last pattern that matches decides.
-    let source = at("!src/quic/certs");
+    let source = at("!src/pki/certs");
     assert!(["target", ".git", "**/*certs"].map(at).iter().all(|place| *place < source));
     assert!(["**/*.key", "**/*.secret"].map(at).iter().all(|place| *place > source));
 }

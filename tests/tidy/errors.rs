@@ -2,7 +2,8 @@
 
 use super::source::{Source, words};
 
-const ENGINE: &[&str] = &["core", "wal", "quic", "wire", "network", "node", "snapshot", "state_machine", "backup"];
+const ENGINE: &[&str] =
+    &["core", "wal", "quic", "pki", "wire", "network", "node", "snapshot", "state_machine", "backup"];
 
 /// Every `Result<_, String>` in the engine. Tests, fuzz models and invariants are left out, since their verdicts are
 /// only printed.

@@ -9,7 +9,7 @@ use super::source::{Source, is_word, words};
 const LAYERS: &[&[&str]] = &[
     &["types", "concurrency", "in_use", "text", "test_recorder"],
     &["entry", "proto", "labels", "os", "test_subscriber"],
-    &["core", "state_machine"],
+    &["core", "state_machine", "pki"],
     &["network"],
     &["wire"],
     &["wal", "quic"],
@@ -148,8 +148,8 @@ mod tests {
     fn an_arrow_that_points_up_or_aside_is_found() {
         for (path, text) in [
             ("src/wal/mod.rs", "use crate::quic::RaftTransport;"),
-            ("src/quic/tls.rs", "fn f() { crate::wal::open() }"),
-            ("src/quic/tls.rs", "use super::super::wal::open;"),
+            ("src/quic/dial.rs", "fn f() { crate::wal::open() }"),
+            ("src/quic/dial.rs", "use super::super::wal::open;"),
             ("src/wire.rs", "use super::node::Driver;"),
             ("src/grpc/mod.rs", "use crate::{\n    types::NodeId,\n    client::Client,\n};"),
             ("src/core/log.rs", "use crate::{types::Term, entry::EntryBatch};"),

@@ -39,7 +39,7 @@ const CODE: &[(&str, &str, bool)] = &[
 ];
 
 /// The only file that may give rustls a verifier of servers: that of rustls knows neither URI names nor two trusts.
-const VERIFIER: (&str, &str) = ("src/quic/company/verifier.rs", "dangerous(");
+const VERIFIER: (&str, &str) = ("src/pki/company/verifier.rs", "dangerous(");
 
 /// Every banned word in Rust code, and every mark of unfinished work in a comment.
 pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
@@ -133,7 +133,7 @@ mod tests {
         let at = |path, text| count(code_problems, path, text);
         assert_eq!(at("tests/a.rs", "#[test]\n#[ignore = \"slow\"]\nfn f() {}"), 1);
         assert_eq!(at("src/a.rs", concat!("// FIX", "ME later")), 1);
-        assert_eq!(at("src/quic/tls.rs", "builder.dangerous()"), 1);
+        assert_eq!(at("src/pki/tls.rs", "builder.dangerous()"), 1);
         assert_eq!(at(VERIFIER.0, "builder.dangerous()"), 0);
         let call = "fn f() { provider.install_default(); }";
         assert_eq!(at("src/a.rs", call), 1);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::node::recover::{NewCluster, SavedState};
 use crate::node::start::restore::IN_MEMORY_FILE;
-use crate::quic::certs::{self, GeneratedCerts};
+use crate::pki::certs::{self, GeneratedCerts};
 use crate::types::{ClusterId, LogId, ReplicaId};
 use crate::wal::LogOptions;
 use crate::{Cluster, RaftConfig, RaftNode, RouterStateMachine};

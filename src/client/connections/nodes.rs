@@ -334,7 +334,7 @@ fn is_plain(endpoint: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quic::certs::generate;
+    use crate::pki::certs::generate;
 
     #[test]
     fn endpoints_take_turns() {

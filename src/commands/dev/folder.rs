@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commands::ports::free_ports;
 use crate::grpc::{EdgeFiles, EdgeIdentity};
-use crate::quic::certs::ClusterCa;
+use crate::pki::certs::ClusterCa;
 use crate::quic::{ClientRole, Secret};
 use crate::server::failure::{Context, Failure};
 use crate::text::{parse_toml, read_text};

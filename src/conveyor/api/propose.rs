@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::error::ProposeError;
-use crate::node::handle::intake::{Handling, Intake};
+use crate::grpc::intake::{Handling, Intake};
 use crate::node::proposal::envelope::{encode, encode_with};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::{InSession, ProposeOptions, RaftNode};

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::{ProposeError, ReadError};
-use crate::node::handle::intake::Intake;
+use crate::grpc::intake::Intake;
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::router_server::Router;
 use crate::proto::{
@@ -32,6 +32,7 @@ use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
+use crate::grpc::intake::BACKLOG_TIME;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
@@ -43,7 +44,6 @@ use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
-use crate::node::handle::intake::BACKLOG_TIME;
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 

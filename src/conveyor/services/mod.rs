@@ -22,13 +22,13 @@ use tracing::Instrument;
 
 use super::api::long_lists::{EncodeLongLists, Lists};
 use super::{capacity, leader};
+use crate::grpc::intake::Intake;
 use crate::grpc::server::direct::DirectMethods;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits, Role};
 use crate::node::RaftNode;
 use crate::node::Untyped;
-use crate::node::handle::intake::Intake;
 use crate::proto::fleet_server::FleetServer;
 use crate::router::RouterStateMachine;
 

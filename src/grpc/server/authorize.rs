@@ -11,8 +11,8 @@ use super::audit::Origin;
 use super::caller::Caller;
 use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::status::{permission_denied, unauthenticated};
-use crate::quic::company::StatedName;
-use crate::quic::is_name;
+use crate::pki::company::StatedName;
+use crate::pki::identity::is_name;
 
 /// Roles by client name that are lower than those in the certificates.
 #[derive(Clone, Debug, Default)]

@@ -24,11 +24,11 @@ use super::overload::command_window::CommandWindow;
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
+use crate::grpc::intake::BACKLOG_TIME;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};
 use crate::node::AnyNode;
-use crate::node::handle::intake::BACKLOG_TIME;
 use crate::proto::fields::{FieldWriter, find_entries};
 use crate::types::Limit;
 

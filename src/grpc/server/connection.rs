@@ -28,8 +28,8 @@ use super::requests::refusal;
 use super::routed::{OfConnection, RoutedCalls};
 use crate::concurrency::lock;
 use crate::grpc::identity::Role;
+use crate::grpc::intake::{Callers, Counted};
 use crate::grpc::options::EdgeLimits;
-use crate::node::handle::intake::{Callers, Counted};
 
 const MAX_HEADER_LIST: u32 = 16 << 10;
 /// A client that has sent nothing for this long gets a PING.

@@ -9,8 +9,8 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::sync::oneshot;
 
 use crate::concurrency::lock;
-use crate::quic::company::verifier::TrustKind;
-use crate::quic::tls::validity;
+use crate::pki::company::verifier::TrustKind;
+use crate::pki::tls::validity;
 
 /// The open connections of an edge. Each runs in a task of its own, which ends when its entry here is removed.
 #[derive(Default)]

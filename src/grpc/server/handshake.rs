@@ -20,7 +20,7 @@ use super::trust::Trust;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::tls::SHOWN;
-use crate::quic::company::verifier::explain;
+use crate::pki::company::verifier::explain;
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,7 +147,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::quic::tls::provider;
+    use crate::pki::tls::provider;
 
     /// Sends a hello to a server without a certificate, so that a handshake fails with `InvalidData` once it is begun.
     async fn fail_handshake(overload: &Arc<Overload>, client_leaves: bool) -> io::ErrorKind {

@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use super::accept::ConnectInfo;
 use crate::error::LeaderHint;
 use crate::grpc::status::{not_served, status};
-use crate::quic::tls::since_epoch;
+use crate::pki::tls::since_epoch;
 
 /// The wall clock is read at least this often, since nothing reports that it was set.
 const LONGEST_SLEEP: Duration = Duration::from_secs(10);
@@ -99,7 +99,7 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     #[tokio::test(start_paused = true)]
     async fn a_client_is_sent_away_late_in_its_certificates_life_and_cut_off_at_the_end() {

@@ -3,7 +3,7 @@
 use rustc_hash::FxHashMap;
 
 use super::call_stream::InFlight;
-use crate::node::handle::intake::{Encoded, deadline_class};
+use crate::grpc::intake::{Encoded, deadline_class};
 use crate::node::handle::pipeline::UntypedPipeline;
 use crate::node::proposal::pipeline_reply::{IndexedOutcome, OutcomeReceiver};
 use crate::node::proposal::proposer::Proposer;

@@ -11,11 +11,11 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
-use crate::quic::certs::expiry::{End, ExpiryMonitor};
-use crate::quic::certs::revocations::Revocations;
-use crate::quic::company::verifier::{Chain, TrustKind, explain, refusal};
-use crate::quic::company::{PeerName, StatedName};
-use crate::quic::tls::{TrustError, verify_without_dates};
+use crate::pki::certs::expiry::{End, ExpiryMonitor};
+use crate::pki::certs::revocations::Revocations;
+use crate::pki::company::verifier::{Chain, TrustKind, explain, refusal};
+use crate::pki::company::{PeerName, StatedName};
+use crate::pki::tls::{TrustError, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
 
 use super::connections::{Client, Connections, Registration};

@@ -8,10 +8,10 @@ use tonic::metadata::MetadataMap;
 
 use super::session_ids::SessionIds;
 use super::watch::{OpenWatch, Watches};
+use crate::grpc::intake::Encoded;
 use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
-use crate::node::handle::intake::Encoded;
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::{self, decode_proposed};
 use crate::node::untyped::response::AnyResponse;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tonic::{Request, Response, Status};
 
-use crate::node::handle::intake::{Encoded, Handling, Intake};
+use crate::grpc::intake::{Encoded, Handling, Intake};
 use crate::node::panics::guarded;
 use crate::node::proposal::pipeline_reply::IndexedOutcome;
 use crate::node::{AnyNode, InSession, Untyped};

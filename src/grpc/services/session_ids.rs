@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::unread;
 use crate::node::{AnyNode, ReadConsistency, ReadOptions};
-use crate::quic::Secret;
+use crate::pki::certs::Secret;
 use crate::types::LogIndex;
 
 /// As many as the format-preserving cipher FF1 has (NIST SP 800-38G).

@@ -10,10 +10,10 @@ use rustls::{ClientConfig, ConfigBuilder, DistinguishedName, Error, WantsVerifie
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
-use crate::quic::certs::revocations::Revocations;
-use crate::quic::company::verifier::{Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers};
-use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
-use crate::quic::tls::Clock;
+use crate::pki::certs::revocations::Revocations;
+use crate::pki::company::verifier::{Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers};
+use crate::pki::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
+use crate::pki::tls::Clock;
 
 /// The name that a client expects in a node's certificate from a company's CA. That CA also signs certificates for
 /// other servers, so there is no default.

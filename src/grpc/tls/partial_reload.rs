@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustls_pki_types::CertificateDer;
 
 use super::EdgeIdentity;
-use crate::quic::company::CaBundle;
+use crate::pki::company::CaBundle;
 
 impl EdgeIdentity {
     /// This identity, which also refuses every client that the CAs of `later` do not accept. The CAs themselves are not

@@ -7,7 +7,7 @@ use rustls_pki_types::UnixTime;
 
 use super::{ClientTls, EdgeIdentity};
 use crate::concurrency::lock;
-use crate::quic::tls::{Clock, validity};
+use crate::pki::tls::{Clock, validity};
 
 /// Shared by all clones of an identity.
 #[derive(Clone)]

@@ -19,7 +19,7 @@ use crate::types::{EntryKind, Limit, LogIndex, Micros, NodeId, Term};
 
 impl<S> RaftNode<S> {
     /// Proposes an encoded command by way of `queue`, and waits for its index and response.
-    pub(super) async fn propose_payload(
+    pub(crate) async fn propose_payload(
         &self,
         timer: ProposalTimer,
         payload: Result<Bytes, CommandError>,
@@ -117,7 +117,7 @@ impl<S> RaftNode<S> {
 
     /// Hands all of `proposals` to the driver at once, so that one turn takes them. Refusals go to their replies.
     #[cfg(feature = "grpc")]
-    pub(super) fn queue_all(&self, proposals: &mut Vec<PendingProposal>) {
+    pub(crate) fn queue_all(&self, proposals: &mut Vec<PendingProposal>) {
         if proposals.is_empty() {
             return;
         }

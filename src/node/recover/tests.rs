@@ -12,7 +12,7 @@ use super::{NewCluster, RecoverError, SavedState, Survivor, seed};
 use crate::core::{Configuration, MemberInfo};
 use crate::node::proposal::envelope;
 use crate::node::{InSession, ProposeOptions};
-use crate::quic::certs::{self, GeneratedCerts};
+use crate::pki::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};

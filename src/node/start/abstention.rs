@@ -142,7 +142,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_founds_nothing_beside_a_restore_that_waits() {
-        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let certs = crate::pki::certs::generate("test", &[1], &[]).expect("certificates");
         let credentials = || certs.credentials(1).expect("credentials");
         let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
         let start = |cluster| {
@@ -184,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_data_directory_without_a_file_name_is_not_taken_for_its_own_restore() {
-        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let certs = crate::pki::certs::generate("test", &[1], &[]).expect("certificates");
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("below")).expect("made");
         // Like `.`, this has no file name, and it needs no change of the working directory that all tests share.

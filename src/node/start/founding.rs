@@ -156,7 +156,7 @@ mod tests {
 
     use super::*;
     use crate::core::{Input, MemberInfo, Settings};
-    use crate::quic::certs;
+    use crate::pki::certs;
     use crate::wal::{DirReader, MemoryDisk};
 
     const BLANK: Incarnation = Incarnation([0; 16]);

@@ -413,7 +413,7 @@ mod tests {
 
     #[tokio::test]
     async fn options_are_checked_and_reach_the_node() {
-        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let certs = crate::pki::certs::generate("test", &[1], &[]).expect("certificates");
         let dir = tempfile::tempdir().expect("a directory");
         let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
         let mut valid = NodeBuilder::new(RaftConfig::default());

@@ -13,12 +13,12 @@ use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
 use crate::core::{FEATURES, Unsupported, Versions};
 use crate::network::LinkClass;
-use crate::quic::company::verifier::explain;
-use crate::quic::identity::{Identity, IdentityError};
+use crate::pki::company::verifier::explain;
+use crate::pki::identity::{Identity, IdentityError};
+use crate::pki::tls::TrustError;
 use crate::quic::limits::HELLO_TIMEOUT;
 use crate::quic::refusals::{Flaw, Reason};
 use crate::quic::state::{Claim, Shared};
-use crate::quic::tls::TrustError;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Extensions, FrameLimits, HELLO_FIXED, Hello, PROTOCOL};
 

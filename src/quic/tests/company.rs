@@ -7,14 +7,14 @@ use tokio::sync::oneshot;
 
 use super::{Node, WRONG_CLOCK, read_hello, send_hello};
 use crate::network::{LinkClass, RaftNetwork};
-use crate::quic::certs::{GeneratedCerts, generate};
-use crate::quic::company::test_ca::{Leaf, TestCa};
-use crate::quic::company::{CaBundle, PeerName};
-use crate::quic::identity::peer_dns_name;
+use crate::pki::certs::{GeneratedCerts, generate};
+use crate::pki::company::test_ca::{Leaf, TestCa};
+use crate::pki::company::{CaBundle, PeerName};
+use crate::pki::identity::peer_dns_name;
+use crate::pki::tls::TrustError;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
 use crate::quic::state::Shared;
-use crate::quic::tls::TrustError;
 use crate::quic::{Credentials, Secret, TransportOptions};
 use crate::types::{Incarnation, NodeId, ReplicaId};
 

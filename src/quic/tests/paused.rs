@@ -20,9 +20,9 @@ use super::{hello, options};
 use crate::concurrency::lock;
 use crate::core::{Class, Message, SnapshotChunk};
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, SendOutcome};
-use crate::quic::certs::reload::server_config;
-use crate::quic::certs::{GeneratedCerts, generate};
-use crate::quic::company::test_ca::TestCa;
+use crate::pki::certs::{GeneratedCerts, generate};
+use crate::pki::company::test_ca::TestCa;
+use crate::pki::tls::WRONG_CLOCK;
 use crate::quic::dial::{Dialer, client_config};
 use crate::quic::dial_failures::DialFailures;
 use crate::quic::limits::{
@@ -34,8 +34,8 @@ use crate::quic::peer::Peer;
 use crate::quic::quality::QualityMeter;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
+use crate::quic::reload::server_config;
 use crate::quic::state::Shared;
-use crate::quic::tls::WRONG_CLOCK;
 use crate::quic::transport::new_endpoint;
 use crate::quic::{Credentials, LinkState, RaftTransportService};
 use crate::test_subscriber::Logged;
@@ -679,7 +679,7 @@ async fn a_backdated_certificate_is_cut_when_it_or_its_intermediate_expires() {
 async fn a_refused_list_cuts_the_peers_of_an_intermediate_unless_that_has_also_signed_this_node() {
     use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
 
-    use crate::quic::certs::revocations::Revocations;
+    use crate::pki::certs::revocations::Revocations;
 
     let root = TestCa::new("root");
     let [revoked, other] = ["revoked", "other"].map(|name| TestCa::below(Some(&root), name));

@@ -13,8 +13,8 @@ use std::slice;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::grpc::EdgeIdentity;
-use crate::quic::company::{CaBundle, CompanyCertificate};
-use crate::quic::tls::validity;
+use crate::pki::company::{CaBundle, CompanyCertificate};
+use crate::pki::tls::validity;
 use crate::server::company::edge_identity;
 use crate::server::failure::{Context, Failure};
 

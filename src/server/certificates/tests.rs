@@ -10,7 +10,7 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use crate::client::ClientOptions;
 use crate::grpc::{EdgeIdentity, connect};
 use crate::network::{PeerAddress, RaftNetwork};
-use crate::quic::certs::{ClusterCa, InitOptions, Revoke, add_client, init, revoke};
+use crate::pki::certs::{ClusterCa, InitOptions, Revoke, add_client, init, revoke};
 use crate::quic::{ClientRole, CredentialFiles, Credentials, RaftTransport, Secret, TransportOptions};
 use crate::server::config::ServeArgs;
 use crate::server::start::dry_run;

@@ -13,11 +13,11 @@ use super::*;
 use crate::client::{Client, ClientOptions};
 use crate::concurrency::lock;
 use crate::grpc::{ExpectedServer, connect};
+use crate::pki::certs::{InitOptions, init};
+use crate::pki::company::test_ca::{Leaf, TestCa};
+use crate::pki::tls::since_epoch;
 use crate::proto::{StatusRequest, cluster_client::ClusterClient};
 use crate::quic::Secret;
-use crate::quic::certs::{InitOptions, init};
-use crate::quic::company::test_ca::{Leaf, TestCa};
-use crate::quic::tls::since_epoch;
 use crate::server::config::ServeArgs;
 use crate::server::start::{certificate_warnings, dry_run};
 use crate::server::{Server, ServerBuilder};
@@ -178,7 +178,7 @@ async fn config_check_warns_of_an_intermediate_without_a_list() {
 #[tokio::test]
 async fn config_check_warns_of_an_own_ca_without_a_list() {
     let pod = Pod::new();
-    let certs = crate::quic::certs::generate("shop", &[1], &[]).expect("certificates");
+    let certs = crate::pki::certs::generate("shop", &[1], &[]).expect("certificates");
     let bundle = certs.ca.client_ca().cert.clone() + &TestCa::new("next").pem;
     fs::write(pod.path("own.pem"), bundle).expect("written");
     fs::write(pod.path("own.crl"), certs.ca.client_crl()).expect("written");
@@ -238,7 +238,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
 /// The server runs on the thread of the test, and so has its clock. rustls has the system's.
 #[tokio::test]
 async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_then() {
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     let pod = Pod::new();
     let server = pod.builder().start().await.expect("started");
@@ -313,7 +313,7 @@ async fn a_forgotten_cluster_id_or_client_certificate_is_named() {
 
 #[tokio::test]
 async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke() {
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     let (pod, end) = (Pod::new(), 1 << 32);
     let [issuer, next_key] = ["issuer"; 2].map(|name| TestCa::below(Some(&pod.ca), name));
@@ -523,7 +523,7 @@ async fn a_broken_list_of_the_peers_does_not_hold_back_the_certificate_of_the_ed
 /// The clock of the test's thread is that of the client. The node goes by that of rustls.
 #[tokio::test]
 async fn a_client_presents_its_old_certificate_only_if_the_new_one_is_refused() {
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     let (pod, end) = (Pod::new(), 1 << 32);
     fs::write(pod.path("ca.crl"), pod.ca.list(&[])).expect("written");

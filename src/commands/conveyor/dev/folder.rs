@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::commands::ports::free_ports;
-use crate::quic::certs::ClusterCa;
+use crate::pki::certs::ClusterCa;
 use crate::quic::{ClientRole, CredentialFiles, Credentials, Secret};
 use crate::server::failure::{Context, Failure};
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_directory_without_a_secret_keeps_its_certificates() {
-        use crate::quic::certs::{InitOptions, init};
+        use crate::pki::certs::{InitOptions, init};
         let folder = Folder::open(None, 1).expect("folder");
         fs::remove_file(folder.path.join(SECRET)).expect("a secret");
         fs::remove_dir_all(folder.path.join(CERTS)).expect("certificates");

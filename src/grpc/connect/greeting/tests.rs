@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::grpc::{ConnectError, EdgeIdentity, ExpectedServer, connect};
-use crate::quic::company::test_ca::TestCa;
+use crate::pki::company::test_ca::TestCa;
 
 /// An empty frame of settings.
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];

@@ -12,7 +12,7 @@ use std::time::Instant;
 use super::tally::Tally;
 use crate::concurrency::lock;
 use crate::grpc::MAX_STREAM_ITEMS;
-use crate::node::handle::intake::{BACKLOG_TIME, Recent};
+use crate::grpc::intake::{BACKLOG_TIME, Recent};
 
 /// The window of an idle edge. A leader with a tenth of a core must take this many from every node at once, and still
 /// answer its peers within an election timeout.

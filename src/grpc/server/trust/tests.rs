@@ -12,8 +12,8 @@ use crate::grpc::ExpectedServer;
 use crate::grpc::server::handshake::{Security, handshake};
 use crate::grpc::server::listener::Accepted;
 use crate::grpc::server::overload::Overload;
-use crate::quic::certs::{GeneratedCerts, PemPair, generate};
-use crate::quic::company::test_ca::{Leaf, TestCa};
+use crate::pki::certs::{GeneratedCerts, PemPair, generate};
+use crate::pki::company::test_ca::{Leaf, TestCa};
 
 const BILLING: &str = "spiffe://example.org/billing";
 const HOST: &str = "shop.test";
@@ -335,7 +335,7 @@ async fn a_reloading_client_presents_what_was_last_usable() {
 /// The client chooses by the clock of the test's thread. By that of rustls, both certificates are valid.
 #[tokio::test]
 async fn a_client_keeps_its_certificate_until_the_new_one_is_valid_but_takes_new_lists() {
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     let site = Site::new();
     let server = site.servers.issue(&[HOST]);
@@ -362,7 +362,7 @@ async fn a_client_keeps_its_certificate_until_the_new_one_is_valid_but_takes_new
 
 #[test]
 fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun() {
-    use crate::quic::tls::WRONG_CLOCK;
+    use crate::pki::tls::WRONG_CLOCK;
 
     let site = Site::new();
     let late_issuer = TestCa::valid(Some(&site.clients), "late", 1000, 1 << 33);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 
 use super::*;
-use crate::quic::company::test_ca::{Leaf, TestCa};
+use crate::pki::company::test_ca::{Leaf, TestCa};
 use crate::types::random::Random;
 use crate::types::test_tier::by_tier;
 

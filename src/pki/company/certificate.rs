@@ -9,9 +9,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::error::CompanyError;
 use super::pem::Pem;
-use crate::quic::certs::credentials_error::CredentialsError;
-use crate::quic::certs::key_file::KeyAccess;
-use crate::quic::tls::provider;
+use crate::pki::certs::credentials_error::CredentialsError;
+use crate::pki::certs::key_file::KeyAccess;
+use crate::pki::tls::provider;
 
 /// A certificate that a company's CA has signed, its intermediates and its key.
 ///
@@ -92,7 +92,7 @@ impl CompanyCertificate {
     /// Checks the dates and the usage, as clients would of a node's certificate.
     #[cfg(feature = "client")]
     pub(crate) fn check_for_edge(&self, now: rustls_pki_types::UnixTime) -> Result<(), CompanyError> {
-        use crate::quic::tls::validity;
+        use crate::pki::tls::validity;
         let checked = match validity(&self.chain()[0]) {
             Some((from, _)) if now < from => Err("it is not valid yet"),
             Some((_, until)) if now > until => Err("it has expired"),

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::quic::identity::IdentityError;
+use crate::pki::identity::IdentityError;
 
 /// Why credentials cannot be used. The text says what to do.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::path::Path;
 use rustls_pki_types::pem::PemObject;
 
 use super::error::CompanyError;
-use crate::quic::tls::pem_objects;
+use crate::pki::tls::pem_objects;
 
 #[derive(PartialEq, Eq)]
 pub(super) struct Pem {

@@ -3,7 +3,7 @@
 use aws_lc_rs::digest::{SHA256, digest};
 
 use super::CertsError;
-use crate::quic::identity::is_name;
+use crate::pki::identity::is_name;
 use crate::types::ClusterId;
 
 /// The id of the cluster with this name, which is the same as with a secret. `certs init` draws an id at

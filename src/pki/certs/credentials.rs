@@ -15,10 +15,10 @@ use super::expiry::{End, company_ends, ends};
 use super::key_file::KeyAccess;
 use super::peer_trust::{CompanyTrust, Holder, OwnTrust, PeerTrust};
 use super::revocations::Revocations;
-use crate::quic::company::verifier::{Chain, explain_own};
-use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, PeerName, lacks_own_list, skipped_own_cas};
-use crate::quic::identity::{Identity, IdentityError, Role};
-use crate::quic::tls::{Clock, TrustError, pem_objects, provider, verify_without_dates};
+use crate::pki::company::verifier::{Chain, explain_own};
+use crate::pki::company::{CaBundle, CompanyCertificate, CompanyError, PeerName, lacks_own_list, skipped_own_cas};
+use crate::pki::identity::{Identity, IdentityError, Role};
+use crate::pki::tls::{Clock, TrustError, pem_objects, provider, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
 
 /// The name of this node's certificate in logs and metrics.
@@ -298,7 +298,7 @@ impl Credentials {
     }
 
     /// New credentials, if these are from a secret and their dates do not fit the clock.
-    pub(super) fn renewed(&self) -> Option<Self> {
+    pub(crate) fn renewed(&self) -> Option<Self> {
         self.1.as_ref()?()
     }
 
@@ -313,7 +313,7 @@ impl Credentials {
     }
 
     /// Whether a CA or a revocation list of the files is not in force.
-    pub(super) fn is_partial(&self) -> bool {
+    pub(crate) fn is_partial(&self) -> bool {
         let parts = &self.0.parts;
         parts.omits_own_ca || parts.trust.company().is_some_and(|company| company.cas.skipped().is_some())
     }
@@ -352,7 +352,7 @@ impl Credentials {
     }
 
     /// The chain that this node presents.
-    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.0.parts.key.cert
     }
 

@@ -5,15 +5,14 @@
 //! independent, so a client's certificate is refused on the peer port.
 
 pub(super) mod cluster_id;
-pub(super) mod credentials;
-pub(super) mod credentials_error;
+pub(crate) mod credentials;
+pub(crate) mod credentials_error;
 mod directory;
 pub(crate) mod expiry;
 mod files;
 mod inspect;
-pub(super) mod key_file;
+pub(crate) mod key_file;
 mod peer_trust;
-pub(super) mod reload;
 pub(crate) mod revocations;
 mod revoke;
 mod rotate;

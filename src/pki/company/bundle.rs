@@ -17,8 +17,8 @@ use webpki::{
 use super::error::CompanyError;
 use super::pem::Pem;
 use super::verifier::{Chain, Usage, refusal};
-use crate::quic::certs::expiry::{self, End};
-use crate::quic::tls::{base_provider, verify_without_dates};
+use crate::pki::certs::expiry::{self, End};
+use crate::pki::tls::{base_provider, verify_without_dates};
 
 /// Why a certificate whose status is unknown is refused.
 pub(crate) const NO_LIST: &str =

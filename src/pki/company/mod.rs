@@ -4,7 +4,7 @@
 //!
 //! | trust | CAs | the name that counts |
 //! |---|---|---|
-//! | own | those of `certs init` or of a secret | the URI of an [`Identity`](super::Identity) |
+//! | own | those of `certs init` or of a secret | the URI of an [`Identity`](crate::quic::Identity) |
 //! | company | a [`CaBundle`] | a [`PeerName`] or a [`StatedName`] |
 //!
 //! ```no_run

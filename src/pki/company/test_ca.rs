@@ -9,7 +9,7 @@ use rcgen::{
 };
 
 use super::{CaBundle, CompanyCertificate};
-use crate::quic::certs::PemPair;
+use crate::pki::certs::PemPair;
 
 pub(crate) struct TestCa {
     issuer: Issuer<'static, KeyPair>,

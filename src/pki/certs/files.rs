@@ -9,7 +9,7 @@ use super::inspect::{CertificateInfo, show};
 use super::rotate::reissue;
 use super::{CertsError, ClusterCa, GeneratedCerts, NodeCerts, check_ids, issue_all};
 use crate::os::naming::rename_new;
-use crate::quic::identity::{ClientRole, Role};
+use crate::pki::identity::{ClientRole, Role};
 use crate::types::{ClusterId, NodeId};
 
 /// The cluster that [`init`] issues certificates for.

@@ -10,7 +10,7 @@ use metrics::{describe_gauge, gauge};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 
 use crate::labels::NodeLabels;
-use crate::quic::tls::{issued, validity};
+use crate::pki::tls::{issued, validity};
 
 const DAY: u64 = 24 * 60 * 60;
 const GAUGE: &str = "conveyor_raft_cert_not_after_timestamp_seconds";
@@ -200,7 +200,7 @@ impl ExpiryMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quic::company::test_ca::TestCa;
+    use crate::pki::company::test_ca::TestCa;
     use crate::test_recorder::Figures;
 
     fn at(days: u64) -> UnixTime {

@@ -13,10 +13,10 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName,
 use super::credentials_error::CredentialsError;
 use super::expiry::{self, End};
 use super::revocations::Revocations;
-use crate::quic::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
-use crate::quic::company::{CaBundle, CompanyError, PeerName};
-use crate::quic::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
-use crate::quic::tls::{Clock, PeerVerifier, acceptor_verifier, client_config, dialer_verifier, server_config};
+use crate::pki::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
+use crate::pki::company::{CaBundle, CompanyError, PeerName};
+use crate::pki::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
+use crate::pki::tls::{Clock, PeerVerifier, acceptor_verifier, client_config, dialer_verifier, server_config};
 use crate::types::{ClusterId, NodeId};
 
 /// The names of the bundles in logs and metrics.

@@ -13,7 +13,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::quic::tls::base_provider;
+use crate::pki::tls::base_provider;
 
 /// The certificates that one side has presented.
 #[derive(Clone, Copy)]

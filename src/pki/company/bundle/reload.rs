@@ -7,7 +7,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use webpki::EndEntityCert;
 
 use super::{CaBundle, Inner, drop_revoked, is_listed, leads_to, parse_lists};
-use crate::quic::tls::base_provider;
+use crate::pki::tls::base_provider;
 
 impl CaBundle {
     /// This bundle with the `old` list of each issuer under which the signature of the new list fails; none if there is

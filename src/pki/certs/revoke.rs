@@ -13,7 +13,7 @@ use rustls_pki_types::pem::PemObject;
 use super::directory::{crls, issuers, replace};
 use super::inspect::{CertificateInfo, STEMS, names, plain, revoked, show};
 use super::{BACKDATE, CertsError, LEAF_LIFE, since_epoch};
-use crate::quic::identity::Role;
+use crate::pki::identity::Role;
 use crate::types::NodeId;
 
 /// The certificates to revoke.

@@ -11,7 +11,7 @@ use super::directory::{
 };
 use super::inspect::{CertificateInfo, STEMS, read_text, show};
 use super::{Authority, CertsError, ClusterCa, PemPair, first_crl, random_serial};
-use crate::quic::identity::Role;
+use crate::pki::identity::Role;
 use data_encoding::HEXLOWER;
 
 /// The state of a rotation.
@@ -248,8 +248,8 @@ fn rename(from: &Path, to: &Path) -> Result<(), CertsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quic::certs::{InitOptions, LEAF_DAYS, Revoke, add_client, init, renew, revoke};
-    use crate::quic::identity::ClientRole;
+    use crate::pki::certs::{InitOptions, LEAF_DAYS, Revoke, add_client, init, renew, revoke};
+    use crate::pki::identity::ClientRole;
 
     #[test]
     fn revoked_certificates_are_not_reissued_and_do_not_block_the_rotation() {

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::concurrency::lock;
 use crate::error::ProposeError;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
+use crate::node::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::state_machine::CommandError;
 use crate::types::{Limit, LogIndex};
 

@@ -8,8 +8,8 @@ use rustls_pki_types::UnixTime;
 use super::test_ca::{Leaf, TestCa};
 use super::verifier::{Chain, Usage, explain};
 use super::*;
-use crate::quic::certs::{ClusterCa, generate};
-use crate::quic::{Credentials, Secret};
+use crate::pki::certs::credentials::Credentials;
+use crate::pki::certs::{ClusterCa, Secret, generate};
 use crate::types::NodeId;
 
 /// Whether a certificate with these names is that of `node`, or of any node.

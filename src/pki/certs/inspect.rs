@@ -11,7 +11,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 use super::CertsError;
-use crate::quic::identity::{Identity, Role};
+use crate::pki::identity::{Identity, Role};
 
 /// One certificate of a cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

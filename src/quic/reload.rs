@@ -10,15 +10,15 @@ use std::time::Duration;
 use quinn::{Connection, ServerConfig, TransportConfig};
 use rustls_pki_types::UnixTime;
 
-use super::credentials::Credentials;
+use super::limits::{Side, transport_config};
+use super::link::Link;
+use super::link::handshake::chain_of;
+use super::refusals::{Reason, Remote};
+use super::state::Shared;
 use crate::concurrency::lock;
-use crate::quic::company::verifier::explain;
-use crate::quic::limits::{Side, transport_config};
-use crate::quic::link::Link;
-use crate::quic::link::handshake::chain_of;
-use crate::quic::refusals::{Reason, Remote};
-use crate::quic::state::Shared;
-use crate::quic::tls::{TrustError, validity};
+use crate::pki::certs::credentials::Credentials;
+use crate::pki::company::verifier::explain;
+use crate::pki::tls::{TrustError, validity};
 use crate::types::{ClusterId, NodeId};
 use crate::wire::CloseCode;
 
@@ -140,7 +140,7 @@ impl Shared {
 
     /// Takes what the lists of refused files name, and closes the connections that this revokes.
     #[cfg(feature = "server")]
-    pub(crate) fn revoke(&self, more: &super::revocations::Revocations) {
+    pub(crate) fn revoke(&self, more: &crate::pki::certs::revocations::Revocations) {
         if lock(&self.current).revoked.add(more) {
             self.reverify_all(&mut ReloadReport::default());
         }

@@ -15,9 +15,9 @@ use super::cluster_id::cluster_id;
 use super::directory::{sync_dir, write_new};
 use super::key_file::KeyAccess;
 use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
-use crate::quic::certs::credentials::Credentials;
-use crate::quic::certs::credentials_error::CredentialsError;
-use crate::quic::tls::since_epoch;
+use crate::pki::certs::credentials::Credentials;
+use crate::pki::certs::credentials_error::CredentialsError;
+use crate::pki::tls::since_epoch;
 use crate::types::NodeId;
 
 const KEY_LEN: usize = 32;

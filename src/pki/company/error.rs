@@ -1,6 +1,6 @@
 //! Why a company's certificates, or the names for them, cannot be used.
 
-use crate::quic::certs::credentials_error::CredentialsError;
+use crate::pki::certs::credentials_error::CredentialsError;
 
 /// Why a company's certificates cannot be used. The text names the cause.
 #[derive(Debug, thiserror::Error)]
