@@ -87,7 +87,7 @@ impl<S: StateMachine> Verified<S> {
         let place = self.info.check_restore(into, new)?;
         // The first start replaces the content of the store, and only the caller knows which of the files that is.
         let is_no_store = |name: &str| ScratchDir::is_name(name) || name.ends_with(super::store::SUFFIX);
-        if S::ON_DISK
+        if S::INTERNALS.on_disk
             && let Some(file) = foreign_file(into, is_no_store)
         {
             return Err(RecoverError::Exists(into.join(file)).into());

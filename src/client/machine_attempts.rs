@@ -77,7 +77,7 @@ impl Client {
         }
 
         if !self.inner.has_logged_undecodable.swap(true, Ordering::Relaxed) {
-            warn_of_undecodable(applied.index, S::response_error(&bytes));
+            warn_of_undecodable(applied.index, (const { S::INTERNALS.response_error })(&bytes));
         }
         Err(ClientError::AnswerNotKept)
     }

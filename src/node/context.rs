@@ -24,7 +24,6 @@ use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::metrics::{NodeMetrics, ReadMetrics};
 use super::options::NodeOptions;
-use super::panics::guarded;
 use super::proposal::envelope::{check_fits_log, encode};
 use super::proposal::forwarded::ForwardedProposals;
 use super::proposal::pending::{PendingProposal, PendingProposals, Reply};
@@ -396,8 +395,7 @@ impl NodeContext {
 
         let metrics = Arc::clone(&self.lease_metrics);
         let count = move |response: AnyResponse| {
-            let expired = guarded("expired", || S::expired(response.typed()));
-            metrics.count(&expired.unwrap_or_default());
+            metrics.count(&(S::INTERNALS.expired)(response.typed()));
             applied();
         };
 

@@ -76,7 +76,7 @@ pub struct ProposeOptions {
     /// The call returns once this node has applied the command too, so [`RaftNode::state`] has it. If the deadline or a
     /// shutdown comes before that, the error is [`AnswerNotKept`](ProposeError::AnswerNotKept), whose
     /// certainty is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send
-    /// its response ([`StateMachine::response_to_peer`]).
+    /// its response ([`StateMachine::encode_response`]).
     ///
     /// | what else happens | what the caller is told |
     /// |---|---|
@@ -445,7 +445,7 @@ impl<S> RaftNode<S> {
         command: &T::Command,
         decoded_from: Option<&[u8]>,
     ) -> Result<Draft, CommandError> {
-        self.check_level(T::feature_level(command))?;
+        self.check_level((const { T::INTERNALS.feature_level })(command))?;
         needed_by::<T>(command)?;
         let context = self.context();
         let payload = encode_again::<T>(session, command, decoded_from, context.options.large_commands)?;

@@ -157,7 +157,7 @@ impl<S: StateMachine> Survivor<S> {
     }
 
     fn read_to(dir: &Path, machine: S, until: Option<LogIndex>) -> Result<Self, RecoverError> {
-        if S::ON_DISK {
+        if S::INTERNALS.on_disk {
             let why = "a state machine on disk is recovered from its store, with `SavedState`";
             return Err(RecoverError::State(why.to_owned()));
         }

@@ -83,7 +83,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// A server of a state machine in memory, as in the [module's example](super). `make` returns the initial state. It
     /// is called at each start and to check backups, so its results must share nothing.
     pub fn new(make: impl Fn() -> S + Send + Sync + 'static) -> Self {
-        const { assert!(!S::ON_DISK, "use `ServerBuilder::on_disk` for a store") };
+        const { assert!(!S::INTERNALS.on_disk, "use `ServerBuilder::on_disk` for a store") };
         Self::of(Arc::new(Make(make)))
     }
 

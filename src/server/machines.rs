@@ -28,7 +28,7 @@ pub(super) struct Make<F>(pub(super) F);
 
 impl<S: StateMachine, F: Fn() -> S + Send + Sync> Machines for Make<F> {
     fn is_on_disk(&self) -> bool {
-        S::ON_DISK
+        S::INTERNALS.on_disk
     }
 
     fn of_node(&self, _: &Path) -> io::Result<AnyReplica> {

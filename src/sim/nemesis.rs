@@ -233,7 +233,7 @@ impl<W: Workload> World<W> {
             return false;
         };
 
-        if W::Machine::ON_DISK && !lie && draw & 1 << 20 != 0 {
+        if W::Machine::INTERNALS.on_disk && !lie && draw & 1 << 20 != 0 {
             // A transaction, a sync or a step of an import.
             host.store.fail_after(draw % 8)
         } else {

@@ -180,7 +180,7 @@ impl Changes {
     }
 
     /// Records that `encoder`'s record `number` changed; `write` writes what the encoder needs to tell its
-    /// value. Its key starts with one of [`DEFERRED_PREFIXES`](super::StateMachine::DEFERRED_PREFIXES).
+    /// value. Its key starts with `/`.
     ///
     /// The record is encoded only when a watcher reads it, so use this for frequent changes whose encoding costs too
     /// much. If [`RecordEncoder::encode`] panics, the replica stops, or the watcher that reads the record panics.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use super::scratch::ScratchDir;
 use super::store_error::StoreError;
-use super::{ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine};
+use super::{ApplyContext, Changes, CommandError, Frozen, Internals, RecordVisitor, RestoreError, StateMachine};
 use crate::concurrency::lock;
 use crate::types::Micros;
 
@@ -27,7 +27,7 @@ thread_local! {
 }
 
 /// Whether the state that `freeze` captures lies in an [`OnDisk`] that has applied commands or belongs to a replica.
-/// A host's wrapper passes none of the hidden items on, but it cannot freeze the state without a view of the store.
+/// A host's wrapper does not pass the store on, but it cannot freeze the state without a view of the store.
 pub(crate) fn wraps_used_store(freeze: impl FnOnce() -> Box<dyn Frozen>) -> bool {
     FOUND_USED_STORE.set(Some(false));
     // The node reports such a panic when it needs the result.
@@ -231,7 +231,7 @@ pub(crate) type Reopen<D> = Box<dyn Fn() -> Result<(D, File), StoreError> + Send
 pub(crate) type IsLast = Box<dyn Fn(Vec<(u64, Vec<u8>)>) -> bool + Send + Sync>;
 
 /// A view of a store, in the form in which the store exports it.
-pub enum Exported {
+pub(crate) enum Exported {
     /// Parts that can be read in any order.
     Parts(ExportParts),
     /// A stream that can be written once.
@@ -337,6 +337,23 @@ impl<D: DiskStateMachine> OnDisk<D> {
         Self { reopen, ..self }
     }
 
+    fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
+        if let (Some(false), Some(store)) = (FOUND_USED_STORE.get(), &self.store) {
+            FOUND_USED_STORE.set(Some(!store.records().is_ok_and(|records| records.is_empty())));
+        }
+
+        let view = match &self.store {
+            Some(store) => Arc::new(store.view()?),
+            None => self.late_view()?,
+        };
+        let mut held = lock(&self.held);
+        // `Arc::get_mut` would fail for a reader that has a view of its own.
+        if (D::SHARES_VIEWS || self.store.is_none()) && held.strong_count() == 0 {
+            *held = Arc::downgrade(&view);
+        }
+        Ok(view)
+    }
+
     /// A view of the closed store. The store is open only during this call, so that the host can open it at any other
     /// time.
     fn late_view(&self) -> Result<Arc<D::View>, StoreError> {
@@ -373,13 +390,13 @@ impl<D: DiskStateMachine> OnDisk<D> {
 }
 
 /// The commands that a store applies for entries that carry none.
-pub struct Hooks<C> {
+pub(crate) struct Hooks<C> {
     pub(crate) begin_term: fn() -> Option<C>,
     pub(crate) upgrade: fn(u16) -> Option<C>,
 }
 
-/// The part of [`Store`] that needs no commands. Other crates cannot name it.
-pub trait StoreControl {
+/// The part of [`Store`] that needs no commands.
+pub(crate) trait StoreControl {
     /// Calls [`DiskStateMachine::records`].
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
     /// Makes the `changes` of records in a transaction without commands.
@@ -398,8 +415,8 @@ pub trait StoreControl {
     fn release(&mut self, is_last: Option<IsLast>);
 }
 
-/// An [`OnDisk`] as a node uses it. Other crates cannot name it.
-pub trait Store<C, R>: StoreControl {
+/// An [`OnDisk`] as a node uses it.
+pub(crate) trait Store<C, R>: StoreControl {
     /// Calls `run` once, in a transaction.
     fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
     /// Returns the functions that are called while a transaction borrows the store.
@@ -484,12 +501,19 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     type Response = D::Response;
     type View = D::View;
 
-    const ON_DISK: bool = true;
-    const SHARES_VIEWS: bool = D::SHARES_VIEWS;
-    const KEEPS_VIEW_DURING_IMPORT: bool = D::KEEPS_VIEW_DURING_IMPORT;
-    const IMPORT_NEEDS_ROOM: bool = D::IMPORT_NEEDS_ROOM;
     const TELLS_CHANGES: bool = D::TELLS_CHANGES;
     const VERSIONS: RangeInclusive<u16> = D::VERSIONS;
+
+    const INTERNALS: Internals<Self> = Internals {
+        on_disk: true,
+        shares_views: D::SHARES_VIEWS,
+        keeps_view_during_import: D::KEEPS_VIEW_DURING_IMPORT,
+        import_needs_room: D::IMPORT_NEEDS_ROOM,
+        disk_store: |machine| Some(machine),
+        try_scan: D::scan,
+        open_view: Self::open_view,
+        ..Internals::PLAIN
+    };
 
     fn command_version(command: &D::Command) -> u16 {
         D::command_version(command)
@@ -499,10 +523,6 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
         if let Some(command) = D::upgrade(version) {
             self.apply_and_tell(context, command, changes);
         }
-    }
-
-    fn disk_store(&mut self) -> Option<&mut dyn Store<D::Command, D::Response>> {
-        Some(self)
     }
 
     fn encode(command: &D::Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
@@ -556,34 +576,8 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
         }
     }
 
-    fn try_scan(
-        view: &D::View,
-        prefix: &str,
-        after: Option<&str>,
-        visit: &mut RecordVisitor<'_>,
-    ) -> Result<(), StoreError> {
-        D::scan(view, prefix, after, visit)
-    }
-
     fn view(&self) -> Arc<D::View> {
         self.open_view().expect("the store works")
-    }
-
-    fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
-        if let (Some(false), Some(store)) = (FOUND_USED_STORE.get(), &self.store) {
-            FOUND_USED_STORE.set(Some(!store.records().is_ok_and(|records| records.is_empty())));
-        }
-
-        let view = match &self.store {
-            Some(store) => Arc::new(store.view()?),
-            None => self.late_view()?,
-        };
-        let mut held = lock(&self.held);
-        // `Arc::get_mut` would fail for a reader that has a view of its own.
-        if (D::SHARES_VIEWS || self.store.is_none()) && held.strong_count() == 0 {
-            *held = Arc::downgrade(&view);
-        }
-        Ok(view)
     }
 
     fn freeze(&self) -> Box<dyn Frozen> {

@@ -28,6 +28,7 @@ use rmp_serde::{Deserializer, Serializer, decode, encode};
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde::{Deserialize, Serialize};
 
+use super::internals::{DIGEST_BITS, Internals};
 use super::{ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine};
 use crate::types::Micros;
 use copies::Copies;
@@ -47,8 +48,6 @@ pub(crate) use unknown_fields::read_query;
 const COMMAND_DEPTH: usize = 128;
 /// The same for a snapshot or a response, which must have room for the deepest command.
 const STATE_DEPTH: usize = 1024;
-/// The bits of a digest that come from the state. The others hold the program's newest version.
-const DIGEST_BITS: u32 = 112;
 
 /// A state in memory that needs only [`apply`](Self::apply). Start a node with it in an [`InMemory`]. The
 /// [front page](crate) has an example.
@@ -160,8 +159,9 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 /// | `encode_response`, `decode_response` | A repeated command gets no response. |
 /// | the result of `freeze`, unwrapped | Snapshots are not read back, and fingerprints are not compared. |
 /// | the result of `digest` and the error of `restore`, unchanged | A rollback takes the fields of the newer program for lost values. |
-/// | the hidden constants `DIGEST_TAG` and `COMPARES_SESSIONS` | A rolling upgrade, or a hash map in a response, makes digests differ. |
-/// | the hidden constant `IS_SERDE_STATE` | Commands cannot be written as JSON. |
+/// | `INTERNALS` | A rolling upgrade, or a hash map in a response, makes digests differ. Commands cannot be written as JSON. |
+///
+/// Pass on the last as `const INTERNALS: Internals<Self> = Internals::wrapping::<InMemory<Yours>>();`.
 #[derive(Debug, Default)]
 pub struct InMemory<T> {
     state: Arc<T>,
@@ -187,11 +187,19 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     type View = T;
 
     const TELLS_CHANGES: bool = T::TELLS_CHANGES;
-    // A response may contain a hash map, which each node writes in another order.
-    const COMPARES_SESSIONS: bool = false;
-    const DIGEST_TAG: u128 = u128::MAX << DIGEST_BITS;
-    const IS_SERDE_STATE: bool = true;
     const VERSIONS: RangeInclusive<u16> = T::VERSIONS;
+
+    const INTERNALS: Internals<Self> = Internals {
+        is_serde_state: true,
+        response_error: |bytes| {
+            let error = read_response::<T::Response>(bytes).err()?;
+            Some(requests::explained::<T::Response>(bytes, error).to_string())
+        },
+        // The node decodes a proposal anyway, so these two need not do it again, as `encode` does.
+        encode_proposal: |command, out| write(command, out).map_err(invalid),
+        compare_proposal: |command, decoded| lossy_forms::compare(command, decoded).map_err(invalid),
+        ..Internals::PLAIN
+    };
 
     fn command_version(command: &T::Command) -> u16 {
         T::command_version(command)
@@ -206,15 +214,6 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         write(command, &mut *out).and_then(|()| lossy_forms::check(command, &out[begin..])).map_err(invalid)
     }
 
-    fn encode_proposal(
-        command: &T::Command,
-        out: &mut Vec<u8>,
-        read_back: impl FnOnce(&[u8]) -> Result<Option<T::Command>, CommandError>,
-    ) -> Result<(), CommandError> {
-        write(command, &mut *out).map_err(invalid)?;
-        read_back(out)?.map_or(Ok(()), |decoded| lossy_forms::compare(command, &decoded).map_err(invalid))
-    }
-
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
         let command = unknown_fields::read_command(payload).map_err(invalid)?;
         losses::check_if_replayed(payload, &command).map_err(invalid)?;
@@ -227,11 +226,6 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
 
     fn decode_response(bytes: &[u8]) -> Option<T::Response> {
         read_response(bytes).ok()
-    }
-
-    fn response_error(bytes: &[u8]) -> Option<String> {
-        let error = read_response::<T::Response>(bytes).err()?;
-        Some(requests::explained::<T::Response>(bytes, error).to_string())
     }
 
     fn apply(&mut self, context: &ApplyContext, command: T::Command) -> T::Response {
@@ -295,7 +289,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     fn digest(&self) -> u128 {
         let own = self.state.digest();
         let tag = u128::from(T::VERSIONS.end() - 1);
-        ((own ^ (own >> DIGEST_BITS)) & !Self::DIGEST_TAG) | (tag << DIGEST_BITS)
+        ((own ^ (own >> DIGEST_BITS)) & !Self::INTERNALS.digest_tag()) | (tag << DIGEST_BITS)
     }
 }
 

@@ -4,6 +4,7 @@
 mod change_feed;
 mod disk;
 mod in_memory;
+mod internals;
 mod record_values;
 mod scratch;
 mod store_error;
@@ -25,6 +26,7 @@ pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
+pub use internals::Internals;
 pub use record_values::{decode_value, encode_value};
 #[cfg(any(feature = "backup", feature = "testing"))]
 pub(crate) use scratch::ScratchDir;
@@ -138,15 +140,13 @@ pub enum ResponseKind {
 ///
 /// A [session](crate::Session) applies a repeated command only once. To give the repetition the original response too,
 /// implement [`encode_response`](Self::encode_response) and [`decode_response`](Self::decode_response). The leader also
-/// uses them to answer a command that a follower forwarded, unless you choose another encoding with
-/// [`response_to_peer`](Self::response_to_peer) and [`response_from_peer`](Self::response_from_peer).
+/// uses them to answer a command that a follower forwarded.
 ///
 /// # Watches
 ///
 /// A [watch](crate::RaftNode::watch) sees the state as records with string keys. To support watches, set
 /// [`TELLS_CHANGES`](Self::TELLS_CHANGES), report each changed record in [`apply_and_tell`](Self::apply_and_tell), and
-/// list the existing records in [`scan`](Self::scan). [`DEFERRED_PREFIXES`](Self::DEFERRED_PREFIXES) matters only if
-/// you encode records lazily.
+/// list the existing records in [`scan`](Self::scan).
 ///
 /// # Leases and timers
 ///
@@ -162,10 +162,10 @@ pub enum ResponseKind {
 /// # Metrics
 ///
 /// [`COMMANDS`](Self::COMMANDS), [`command_kind`](Self::command_kind) and [`response_kind`](Self::response_kind) label
-/// the metrics of proposals. [`LEASES`](Self::LEASES) and [`expired`](Self::expired) count the leases that ended.
+/// the metrics of proposals.
 ///
-/// A panic in `command_kind` reaches the proposing task, before anything is proposed. A panic in `response_kind` or
-/// `expired` is logged, and affects only the metrics.
+/// A panic in `command_kind` reaches the proposing task, before anything is proposed. A panic in `response_kind` is
+/// logged, and affects only the metrics.
 ///
 /// # Speed
 ///
@@ -242,31 +242,10 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Says why [`decode_response`](Self::decode_response) does not take these bytes, for the client's log.
-    #[doc(hidden)]
-    fn response_error(_bytes: &[u8]) -> Option<String> {
-        None
-    }
-
-    /// Encodes a response for the node that forwarded the command to the leader. That node computes the response
-    /// itself, and needs this one only if it receives the command within a snapshot.
-    fn response_to_peer(response: &Self::Response) -> Option<Vec<u8>> {
-        Self::encode_response(response)
-    }
-
-    /// Decodes what [`response_to_peer`](Self::response_to_peer) returned.
-    fn response_from_peer(bytes: &[u8]) -> Option<Self::Response> {
-        Self::decode_response(bytes)
-    }
-
     // Watches.
 
     /// Whether [`apply_and_tell`](Self::apply_and_tell) reports changes. If it is `false`, watches are refused.
     const TELLS_CHANGES: bool = false;
-
-    /// Every key that is reported by [`Changes::put_deferred`] starts with one of these. Such records are not
-    /// encoded for watchers of other keys.
-    const DEFERRED_PREFIXES: &'static [&'static str] = &["/"];
 
     /// Applies a command as [`apply`](Self::apply) does, and reports the records that it changes to watchers.
     ///
@@ -379,15 +358,6 @@ pub trait StateMachine: Send + 'static {
         ResponseKind::Applied
     }
 
-    /// Names of the kinds of leases that a command from [`due`](Self::due) ends, for metrics.
-    const LEASES: &'static [&'static str] = &[];
-
-    /// Counts the leases that a command from [`due`](Self::due) ended, given its response. The result has one number
-    /// for each of the [`LEASES`](Self::LEASES).
-    fn expired(_response: &Self::Response) -> Vec<usize> {
-        Vec::new()
-    }
-
     // Speed.
 
     /// Decodes and applies a log entry. The default calls [`decode`](Self::decode) and then
@@ -407,97 +377,9 @@ pub trait StateMachine: Send + 'static {
         Ok(self.apply_and_tell(context, command, changes))
     }
 
-    // For this crate only.
+    // Wrappers.
 
-    /// The number of records in a section of the state, for the metadata of backups.
-    #[doc(hidden)]
-    fn count_records(_view: &Self::View, _section: &str) -> u64 {
-        0
-    }
-
-    /// The feature level of the cluster from which on every member can apply `command`.
-    #[doc(hidden)]
-    fn feature_level(_command: &Self::Command) -> u32 {
-        1
-    }
-
-    /// Whether a node may have the setting `large_commands`. The router's commands have a fixed limit.
-    #[doc(hidden)]
-    const ALLOWS_LARGE_COMMANDS: bool = true;
-
-    /// Whether `decode` reads all that `encode` writes, so that a proposal need not be checked.
-    #[doc(hidden)]
-    const ALWAYS_DECODES: bool = false;
-
-    /// As [`encode`](Self::encode), at the node that proposes the command. `read_back` takes all of `out`, and returns
-    /// the command that a replica would decode, or `None` if that is known to be this one. An [`InMemory`] compares the
-    /// two, and so need not decode the command itself.
-    #[doc(hidden)]
-    fn encode_proposal(
-        command: &Self::Command,
-        out: &mut Vec<u8>,
-        read_back: impl FnOnce(&[u8]) -> Result<Option<Self::Command>, CommandError>,
-    ) -> Result<(), CommandError> {
-        Self::encode(command, out)?;
-        read_back(out).map(drop)
-    }
-
-    /// Whether `payload` is known to decode to a command of version 1, so that a leader need not decode it for its
-    /// check.
-    #[doc(hidden)]
-    fn is_known_to_decode(_payload: &[u8]) -> bool {
-        false
-    }
-
-    /// Whether encoded responses are equal on all nodes, so that the digest can cover the sessions that store them.
-    #[doc(hidden)]
-    const COMPARES_SESSIONS: bool = true;
-
-    /// The bits of a digest that name the program which made it. Only an [`InMemory`] has them.
-    #[doc(hidden)]
-    const DIGEST_TAG: u128 = 0;
-
-    /// Whether this is an [`InMemory`], whose commands can be written as JSON.
-    #[doc(hidden)]
-    const IS_SERDE_STATE: bool = false;
-
-    /// As [`scan`](Self::scan), with the error of an [`OnDisk`].
-    #[doc(hidden)]
-    fn try_scan(
-        view: &Self::View,
-        prefix: &str,
-        after: Option<&str>,
-        visit: &mut RecordVisitor<'_>,
-    ) -> Result<(), StoreError> {
-        Self::scan(view, prefix, after, visit);
-        Ok(())
-    }
-
-    /// Whether this is an [`OnDisk`].
-    #[doc(hidden)]
-    const ON_DISK: bool = false;
-
-    /// The store of an [`OnDisk`].
-    #[doc(hidden)]
-    fn disk_store(&mut self) -> Option<&mut dyn Store<Self::Command, Self::Response>> {
-        None
-    }
-
-    /// As [`DiskStateMachine::SHARES_VIEWS`].
-    #[doc(hidden)]
-    const SHARES_VIEWS: bool = true;
-
-    /// As [`DiskStateMachine::KEEPS_VIEW_DURING_IMPORT`].
-    #[doc(hidden)]
-    const KEEPS_VIEW_DURING_IMPORT: bool = true;
-
-    /// As [`DiskStateMachine::IMPORT_NEEDS_ROOM`].
-    #[doc(hidden)]
-    const IMPORT_NEEDS_ROOM: bool = false;
-
-    /// As [`view`](Self::view), with the error of an [`OnDisk`] whose store cannot open one.
-    #[doc(hidden)]
-    fn open_view(&self) -> Result<Arc<Self::View>, StoreError> {
-        Ok(self.view())
-    }
+    /// What the node knows of this crate's own state machines beyond their methods. Set it only in a state machine that
+    /// [wraps an `InMemory`](InMemory#wrappers).
+    const INTERNALS: Internals<Self> = Internals::PLAIN;
 }

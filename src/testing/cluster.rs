@@ -369,13 +369,13 @@ impl<S: StateMachine> TestCluster<S> {
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
     pub async fn assert_converged(&self) {
         let digests = self.digests().await;
-        let conflicts = |one| digests.iter().any(|&(_, other)| digests_conflict(one, other, S::DIGEST_TAG));
+        let conflicts = |one| digests.iter().any(|&(_, other)| digests_conflict(one, other, S::INTERNALS.digest_tag()));
         if digests.iter().any(|&(_, digest)| conflicts(digest)) {
             assert_equal("digests", digests, "");
         }
 
         let states = self.states().await;
-        if states.iter().any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0) {
+        if states.iter().any(|(_, state)| state.state_digest & !S::INTERNALS.digest_tag() != 0) {
             return;
         }
         drop(states);

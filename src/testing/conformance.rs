@@ -326,7 +326,7 @@ where
         Rule::Snapshot.works("write", frozen.write(&mut bytes))?;
 
         // A store may be left incomplete: the node imports again.
-        if !S::ON_DISK && !bytes.is_empty() {
+        if !S::INTERNALS.on_disk && !bytes.is_empty() {
             let restored = machine.restore(&mut bytes[..bytes.len() / 2].chain(Failing));
             Rule::Snapshot.require(restored.is_err(), "`restore` ignored an error of its reader")?;
             self.expect(&machine, last, Rule::Snapshot, "after a `restore` that failed")?;

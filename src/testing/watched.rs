@@ -53,7 +53,7 @@ impl<S: StateMachine> Watched<S> {
 
         for (nth, change) in changes.iter().enumerate() {
             let key = change.key.into_owned();
-            let prefixes = if changes.is_deferred(nth) { S::DEFERRED_PREFIXES } else { &["/"] };
+            let prefixes = if changes.is_deferred(nth) { S::INTERNALS.deferred_prefixes } else { &["/"] };
             let found = format!("{what} reported the key {key:?}, which starts with none of {prefixes:?}");
             Rule::Watch.require(prefixes.iter().any(|prefix| key.starts_with(prefix)), found)?;
             match change.value {
@@ -103,7 +103,7 @@ impl<S: StateMachine> Watched<S> {
 fn scan<S: StateMachine>(machine: &S, prefix: &str, after: Option<&str>, limit: usize) -> Checked<Vec<Record>> {
     let mut records = Vec::new();
     if S::TELLS_CHANGES {
-        let scanned = S::try_scan(&machine.view(), prefix, after, &mut |key, write| {
+        let scanned = (S::INTERNALS.try_scan)(&machine.view(), prefix, after, &mut |key, write| {
             let mut value = Vec::new();
             write(&mut value);
             records.push((key.to_owned(), value));

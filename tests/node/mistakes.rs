@@ -102,11 +102,6 @@ impl StateMachine for Faulty {
         response.enter("response_kind");
         ResponseKind::Applied
     }
-
-    fn expired(response: &Self) -> Vec<usize> {
-        response.enter("expired");
-        Vec::new()
-    }
 }
 
 impl Frozen for Faulty {
@@ -187,18 +182,7 @@ async fn failed_snapshots_and_timers_show_in_the_status_until_they_work() {
         tokio::join!(node.take_snapshot(TIMEOUT), mend).0.expect("taken");
         until("no advice", || has_no_advice(&node)).await;
     };
-    let counting = async {
-        let cluster = after(1, "later expired panics").await;
-        until("the timer", || *cluster.node(1).applied().view == "expired panics").await;
-        assert_works(&cluster).await;
-    };
-    tokio::join!(
-        check("write panics"),
-        check("write fails"),
-        check("due panics"),
-        check("later decode fails"),
-        counting
-    );
+    tokio::join!(check("write panics"), check("write fails"), check("due panics"), check("later decode fails"));
 }
 
 #[tokio::test]

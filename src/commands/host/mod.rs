@@ -49,7 +49,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         let version = format!("{version} (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
         let machine = match self.host.is_router() {
             true => Machine::Router,
-            false if S::IS_SERDE_STATE => Machine::Serde(SerdeCommand::typed::<S>),
+            false if S::INTERNALS.is_serde_state => Machine::Serde(SerdeCommand::typed::<S>),
             false => Machine::Other,
         };
         self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, machine)));

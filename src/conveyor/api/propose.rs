@@ -68,7 +68,7 @@ impl Command<'_> {
                 checked => checked,
             },
             Self::Other(command) => {
-                node.check_level(RouterStateMachine::feature_level(command))?;
+                node.check_level(command.feature_level())?;
                 check_names(node, command).await
             }
         }
@@ -95,7 +95,7 @@ pub(super) fn encode_command(
     session: Option<InSession>,
     command: &RouterCommand,
 ) -> (usize, Result<Bytes, ShapeError>) {
-    let allowed = node.check_level(RouterStateMachine::feature_level(command));
+    let allowed = node.check_level(command.feature_level());
     let payload = allowed.and_then(|()| encode::<RouterStateMachine>(session, command));
     (RouterStateMachine::command_kind(command), payload)
 }

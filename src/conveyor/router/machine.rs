@@ -10,7 +10,7 @@ use super::response::{CommandOutput, Outcome, RouterResponse};
 use super::state::RouterState;
 use super::{snapshot, watch};
 use crate::state_machine::{
-    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, ResponseKind, RestoreError, StateMachine,
+    ApplyContext, Changes, CommandError, Frozen, Internals, RecordVisitor, ResponseKind, RestoreError, StateMachine,
 };
 use crate::types::Micros;
 
@@ -90,6 +90,25 @@ impl StateMachine for RouterStateMachine {
     type Response = RouterResponse;
     type View = RouterState;
 
+    const INTERNALS: Internals<Self> = Internals {
+        always_decodes: true,
+        is_known_to_decode: |payload| command::frequent(payload).is_some(),
+        feature_level: RouterCommand::feature_level,
+        allows_large_commands: false,
+        response_to_peer: RouterResponse::to_peer,
+        response_from_peer: RouterResponse::from_peer,
+        deferred_prefixes: &["/offsets/", "/watermarks/"],
+        leases: &["sidecar", "service"],
+        expired: |response| match &response.outcome {
+            Outcome::Applied(CommandOutput::Expired { sidecars, services }) => vec![sidecars.len(), services.len()],
+            _ => Vec::new(),
+        },
+        count_records: |view, section| {
+            view.sections().into_iter().find(|(name, ..)| *name == section).map_or(0, |(_, count, _)| count as u64)
+        },
+        ..Internals::PLAIN
+    };
+
     fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), CommandError> {
         command::encode(command, out)
     }
@@ -102,17 +121,7 @@ impl StateMachine for RouterStateMachine {
         self.apply_and_tell(context, command, &mut Changes::disabled())
     }
 
-    const ALWAYS_DECODES: bool = true;
-
-    const ALLOWS_LARGE_COMMANDS: bool = false;
-
-    fn is_known_to_decode(payload: &[u8]) -> bool {
-        command::frequent(payload).is_some()
-    }
-
     const TELLS_CHANGES: bool = true;
-
-    const DEFERRED_PREFIXES: &'static [&'static str] = &["/offsets/", "/watermarks/"];
 
     fn apply_and_tell(
         &mut self,
@@ -150,26 +159,10 @@ impl StateMachine for RouterStateMachine {
         RouterResponse::from_stored(bytes)
     }
 
-    fn response_to_peer(response: &RouterResponse) -> Option<Vec<u8>> {
-        response.to_peer()
-    }
-
-    fn response_from_peer(bytes: &[u8]) -> Option<RouterResponse> {
-        RouterResponse::from_peer(bytes)
-    }
-
     const COMMANDS: &'static [&'static str] = command::NAMES;
 
     fn command_kind(command: &RouterCommand) -> usize {
         command.kind()
-    }
-
-    fn count_records(view: &RouterState, section: &str) -> u64 {
-        view.sections().into_iter().find(|(name, ..)| *name == section).map_or(0, |(_, count, _)| count as u64)
-    }
-
-    fn feature_level(command: &RouterCommand) -> u32 {
-        command.feature_level()
     }
 
     fn response_kind(response: &RouterResponse) -> ResponseKind {
@@ -194,17 +187,6 @@ impl StateMachine for RouterStateMachine {
         let active_us = time_us.max(clock.time_us).saturating_sub(clock.leaderless_us);
         let mut search = self.expiry_search.lock().unwrap_or_else(PoisonError::into_inner);
         search.expire_command(&self.state, active_us)
-    }
-
-    const LEASES: &'static [&'static str] = &["sidecar", "service"];
-
-    fn expired(response: &RouterResponse) -> Vec<usize> {
-        match &response.outcome {
-            Outcome::Applied(CommandOutput::Expired { sidecars, services }) => {
-                vec![sidecars.len(), services.len()]
-            }
-            _ => Vec::new(),
-        }
     }
 
     fn view(&self) -> Arc<RouterState> {

@@ -86,7 +86,7 @@ impl Handlers {
             encode_response: |response| S::encode_response(response.typed()),
             answer: Arc::new(|_, _, _| Err(Status::unimplemented("this service answers no queries"))),
             answers_by_caller: false,
-            shares_views: S::SHARES_VIEWS,
+            shares_views: S::INTERNALS.shares_views,
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
             stamps: Vec::new(),

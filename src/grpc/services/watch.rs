@@ -131,7 +131,7 @@ impl Watches {
         }
 
         catch_up(node, options.from, deadline).await?;
-        let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
+        let permits = self.admit(S::INTERNALS.shares_views, deadline).await?;
         // The watch begins with the current state, so that must be available.
         if node.applied_within(deadline.left()).await.is_none() {
             return Err(unread(&ReadError::Deadline, node));
@@ -303,7 +303,7 @@ async fn send_events<S: StateMachine>(
             continue;
         }
 
-        if S::ON_DISK && reads_state && next.is_none() && !*closing.borrow() {
+        if S::INTERNALS.on_disk && reads_state && next.is_none() && !*closing.borrow() {
             tokio::select! {
                 () = watch.wait_for_view() => {}
                 () = send.closed() => return,

@@ -178,7 +178,7 @@ impl<S: StateMachine> Applier<S> {
     /// If the state machine panicked, or this release cannot read an entry: the replica has to be
     /// quarantined. Later jobs are not done, but their callers are answered.
     pub(crate) fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
-        if S::ON_DISK { self.run_with_retries(job) } else { self.attempt(job) }
+        if const { S::INTERNALS.on_disk } { self.run_with_retries(job) } else { self.attempt(job) }
     }
 
     fn attempt(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
@@ -224,7 +224,7 @@ impl<S: StateMachine> Applier<S> {
         }
 
         if let Some(last) = last {
-            let is_postponed = S::ON_DISK && self.is_postponed();
+            let is_postponed = const { S::INTERNALS.on_disk } && self.is_postponed();
             self.answer_through(if is_postponed { self.view.index() } else { last });
             self.free_outdated();
         }
@@ -276,7 +276,7 @@ impl<S: StateMachine> Applier<S> {
                 if S::TELLS_CHANGES {
                     self.changes.record(self.context.feed.hears_renewals());
                 }
-                let waited = if S::ON_DISK {
+                let waited = if const { S::INTERNALS.on_disk } {
                     self.apply_to_store(current, &runs, last)?;
                     Duration::ZERO
                 } else {
@@ -368,7 +368,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn due(machine: &mut S, time_us: Micros) -> Result<Option<S::Command>, StoreError> {
-        guarded("due", || match machine.disk_store() {
+        guarded("due", || match (S::INTERNALS.disk_store)(machine) {
             Some(store) => store.due_command(time_us),
             None => Ok(machine.due(time_us)),
         })?
@@ -429,7 +429,7 @@ impl<S: StateMachine> Applier<S> {
 
         let put = catch_unwind(AssertUnwindSafe(|| {
             // A state machine that has stopped is not shown again, so its readers would wait in vain.
-            if !S::KEEPS_VIEW_DURING_IMPORT && !self.quarantined {
+            if !S::INTERNALS.keeps_view_during_import && !self.quarantined {
                 self.view.suspend_readers();
             } else if !hidden {
                 self.view.keep(current);
@@ -705,7 +705,7 @@ impl<S: StateMachine> DynApplier for Applier<S> {
 
 fn new_policy<S: StateMachine>(current: &CurrentState<S>) -> CopyPolicy {
     // Only an `InMemory` tags its digests.
-    CopyPolicy::new(S::DIGEST_TAG != 0, current.state.restored_bytes)
+    CopyPolicy::new(S::INTERNALS.is_serde_state, current.state.restored_bytes)
 }
 
 /// glibc merges small freed blocks only when it is asked for a large one. Otherwise each copy of a tree fills the holes

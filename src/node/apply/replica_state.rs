@@ -269,7 +269,7 @@ fn command<S: StateMachine>(
         return Ok(Ok(Some(response)));
     };
 
-    let upkeep = match (S::ON_DISK, S::COMPARES_SESSIONS) {
+    let upkeep = match (S::INTERNALS.on_disk, S::INTERNALS.compares_sessions()) {
         (true, _) => Upkeep::Clones,
         (false, true) => Upkeep::Digest,
         (false, false) => Upkeep::Records,

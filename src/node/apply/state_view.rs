@@ -51,7 +51,7 @@ impl<S: StateMachine> CurrentState<S> {
         let opened = if self.hidden {
             Ok(Err("its state is incomplete".into()))
         } else {
-            catch_unwind(AssertUnwindSafe(|| self.state.machine.open_view()))
+            catch_unwind(AssertUnwindSafe(|| (S::INTERNALS.open_view)(&self.state.machine)))
         };
         match opened.unwrap_or_else(|panic| Err(panic_text(&panic).into())) {
             Ok(view) => Ok(self.with_index(view)),
@@ -94,9 +94,9 @@ impl<S: StateMachine> StateView<S> {
     /// `at` and `time_us`: the entry that the state reflects, and its log time.
     pub(crate) fn new(state: ReplicaState<S>, (at, time_us): (LogId, Micros)) -> Self {
         let current = CurrentState { state, at, time_us, hidden: false };
-        let readers = if S::ON_DISK {
+        let readers = if S::INTERNALS.on_disk {
             let summary = Mutex::new(current.summary());
-            Readers::Store(StoreViews::new(S::SHARES_VIEWS), summary)
+            Readers::Store(StoreViews::new(S::INTERNALS.shares_views), summary)
         } else {
             Readers::Memory(MemoryViews::new(current.view()))
         };

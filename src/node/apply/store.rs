@@ -240,7 +240,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let mut sessions = self.sessions.clone();
         let mut versions = Versions { level: self.level, machine: self.version };
 
-        let stopped = with_store(self.machine.disk_store(), |store| {
+        let stopped = with_store((const { S::INTERNALS.disk_store })(&mut self.machine), |store| {
             let hooks = store.hooks();
             let mut stopped = None;
             // A panic, or an entry that cannot be read, is not temporary whatever the store says.

@@ -122,7 +122,7 @@ pub(crate) fn encode_again<S: StateMachine>(
     decoded_from: Option<&[u8]>,
     may_be_large: bool,
 ) -> Result<Draft, CommandError> {
-    if S::ALWAYS_DECODES {
+    if const { S::INTERNALS.always_decodes } {
         return build(session, may_be_large, |payload| S::encode(command, payload));
     }
 
@@ -148,7 +148,12 @@ pub(crate) fn encode_again<S: StateMachine>(
                 ..error
             })
         };
-        guarded("encode", || S::encode_proposal(command, payload, read_back)).map_err(refusal)?
+
+        let encode = || {
+            (const { S::INTERNALS.encode_proposal })(command, payload)?;
+            read_back(payload)?.map_or(Ok(()), |decoded| (const { S::INTERNALS.compare_proposal })(command, &decoded))
+        };
+        guarded("encode", encode).map_err(refusal)?
     })
 }
 

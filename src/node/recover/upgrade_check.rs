@@ -52,7 +52,7 @@ pub fn check_upgrade<S: StateMachine>(
     dir: impl AsRef<Path>,
     machine: impl Fn() -> S,
 ) -> Result<UpgradeCheck, RecoverError> {
-    check_upgrade_with(dir.as_ref(), S::ON_DISK, &|| Ok(any_replica(machine())))
+    check_upgrade_with(dir.as_ref(), S::INTERNALS.on_disk, &|| Ok(any_replica(machine())))
 }
 
 /// [`check_upgrade`] for a state machine of any type.

@@ -8,7 +8,7 @@ use crate::node::proposal::envelope::decode_proposed;
 use crate::node::versions::needed_by;
 use crate::state_machine::{CommandError, ResponseKind, StateMachine};
 
-/// What is known of a state machine without an instance. [`StateMachine`] describes the items of the same names.
+/// What is known of a state machine without an instance. The trait and its `Internals` describe these items.
 #[derive(Debug)]
 pub(crate) struct MachineInfo {
     pub(crate) on_disk: bool,
@@ -39,19 +39,19 @@ impl MachineInfo {
             );
 
             Self {
-                on_disk: S::ON_DISK,
-                import_needs_room: S::IMPORT_NEEDS_ROOM,
-                compares_sessions: S::COMPARES_SESSIONS,
-                allows_large_commands: S::ALLOWS_LARGE_COMMANDS,
-                digest_tag: S::DIGEST_TAG,
+                on_disk: S::INTERNALS.on_disk,
+                import_needs_room: S::INTERNALS.import_needs_room,
+                compares_sessions: S::INTERNALS.compares_sessions(),
+                allows_large_commands: S::INTERNALS.allows_large_commands,
+                digest_tag: S::INTERNALS.digest_tag(),
                 oldest_version,
                 newest_version,
                 commands: S::COMMANDS,
-                leases: S::LEASES,
+                leases: S::INTERNALS.leases,
                 needed_version: needed_version::<S>,
                 response_kind: |response| S::response_kind(response.typed()),
                 response_to_peer: response_to_peer::<S>,
-                response_from_peer: |bytes| S::response_from_peer(bytes).map(AnyResponse::new),
+                response_from_peer: |bytes| (S::INTERNALS.response_from_peer)(bytes).map(AnyResponse::new),
             }
         }
     }
@@ -77,7 +77,7 @@ impl MachineInfo {
 }
 
 fn needed_version<S: StateMachine>(command: &[u8]) -> Result<u16, CommandError> {
-    if S::is_known_to_decode(command) {
+    if (const { S::INTERNALS.is_known_to_decode })(command) {
         return Ok(1);
     }
     needed_by::<S>(&decode_proposed::<S>(command)?)
@@ -85,6 +85,7 @@ fn needed_version<S: StateMachine>(command: &[u8]) -> Result<u16, CommandError> 
 
 /// A response that has no encoding, or fits no frame, is sent as no bytes.
 fn response_to_peer<S: StateMachine>(response: &AnyResponse) -> Vec<u8> {
-    let encoded = guarded("response_to_peer", || S::response_to_peer(response.typed())).unwrap_or(None);
+    let encoded =
+        guarded("encode_response", || (const { S::INTERNALS.response_to_peer })(response.typed())).unwrap_or(None);
     encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY).unwrap_or_default()
 }

@@ -38,11 +38,11 @@ impl<S: StateMachine> DynMachine for S {
     }
 
     fn store(&mut self) -> Option<&mut dyn StoreControl> {
-        Some(self.disk_store()?)
+        Some((S::INTERNALS.disk_store)(self)?)
     }
 
     #[cfg(feature = "grpc")]
     fn count_section(&self, section: &str) -> u64 {
-        S::count_records(&self.view(), section)
+        (S::INTERNALS.count_records)(&self.view(), section)
     }
 }

@@ -107,7 +107,7 @@ impl<S: StateMachine> DynView for StateView<S> {
 
     #[cfg(feature = "grpc")]
     fn count_section(&self, view: &AnyView, section: &str) -> u64 {
-        S::count_records(view.typed(), section)
+        (S::INTERNALS.count_records)(view.typed(), section)
     }
 
     #[cfg(feature = "server")]

@@ -295,7 +295,7 @@ impl<S: StateMachine> StateWatch<S> {
         }
         options.check()?;
 
-        let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
+        let filter = Filter::new(&options.prefixes, options.renewals, S::INTERNALS.deferred_prefixes);
         // Joins first and then reads the state, so that no change in between is missed.
         let cursor = context.feed.join(&filter);
         let mut watch = Self {
@@ -587,7 +587,7 @@ impl<S: StateMachine> StateWatch<S> {
                 more
             };
 
-            let scan = || S::try_scan(&state.view, below, from.as_deref(), &mut visit);
+            let scan = || (S::INTERNALS.try_scan)(&state.view, below, from.as_deref(), &mut visit);
             if let Err(why) = guarded("scan", scan).unwrap_or_else(|panic| Err(panic.into())) {
                 self.fail(&why);
                 return None;

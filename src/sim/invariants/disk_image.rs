@@ -157,7 +157,7 @@ pub(crate) fn read_disk<S: StateMachine>(
     }
     image.chain.follow(&log)?;
 
-    if !S::ON_DISK {
+    if !S::INTERNALS.on_disk {
         check_snapshot(&log, invariants)?;
     }
     Ok(image)

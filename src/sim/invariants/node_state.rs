@@ -210,7 +210,7 @@ impl<S: StateMachine> Host<S> {
         // One whose install was cut off stays until the state passes it, which that of a removed node never does.
         let ahead = files.iter().any(|last| last.index > applied);
         // A store needs no other.
-        let needed = usize::from(!S::ON_DISK) + usize::from(ahead);
+        let needed = usize::from(!S::INTERNALS.on_disk) + usize::from(ahead);
         ("unused snapshots", files.len().saturating_sub(needed))
     }
 }

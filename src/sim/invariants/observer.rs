@@ -77,7 +77,7 @@ impl<W: Workload> World<W> {
         }
 
         let compacted = core.log_start() != process.seen.log_start;
-        if W::Machine::ON_DISK && (compacted || !removed.is_empty()) {
+        if W::Machine::INTERNALS.on_disk && (compacted || !removed.is_empty()) {
             return self.check_store(at, &removed);
         }
         if removed.is_empty() || host.disk_faults || host.damage.is_some() {
@@ -347,7 +347,7 @@ impl<W: Workload> World<W> {
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!("monotonic_state: {me} has applied {index}, before {:?}", process.seen));
         }
-        if W::Machine::ON_DISK && index > process.driver.core().durable() {
+        if W::Machine::INTERNALS.on_disk && index > process.driver.core().durable() {
             return Err(format!("the store of {me} is ahead of its durable log, at {index}"));
         }
         if process.sessions() > SESSION_LIMITS.most {

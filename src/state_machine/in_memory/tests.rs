@@ -216,6 +216,54 @@ fn with_digest(digest: u128) -> InMemory<State> {
     InMemory::new(State { digest, ..State::default() })
 }
 
+/// Wraps an `InMemory`, and stores its commands in another way.
+struct Wrapper(InMemory<State>);
+
+impl StateMachine for Wrapper {
+    type Command = u8;
+    type Response = ();
+    type View = State;
+
+    const INTERNALS: Internals<Self> = Internals::wrapping::<InMemory<State>>();
+
+    fn encode(command: &u8, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.push(!command);
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<u8, CommandError> {
+        Ok(!payload[0])
+    }
+
+    fn apply(&mut self, _: &ApplyContext, _: u8) {}
+
+    fn view(&self) -> Arc<State> {
+        self.0.view()
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen> {
+        self.0.freeze()
+    }
+
+    fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
+        self.0.restore(reader)
+    }
+
+    fn digest(&self) -> u128 {
+        self.0.digest()
+    }
+}
+
+#[test]
+fn a_wrapper_has_the_digests_of_a_serde_state_and_its_own_encoding() {
+    let Wrapper(inner) = Wrapper(with_digest(7));
+    assert_eq!(inner.digest() & Wrapper::INTERNALS.digest_tag(), 2 << 112);
+    assert!(!Wrapper::INTERNALS.compares_sessions());
+
+    let payload = crate::node::proposal::envelope::encode::<Wrapper>(None, &1).expect("encoded");
+    assert_eq!(payload.last(), Some(&!1));
+}
+
 #[test]
 fn a_digest_names_the_program_and_depends_on_every_bit() {
     for bit in 0..128 {

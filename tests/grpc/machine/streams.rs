@@ -14,7 +14,7 @@ use conveyor_raft::proto::{
     ReplicaFailed, SessionRefused, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{RaftConfig, RaftNode, StateMachine};
+use conveyor_raft::{OnDisk, RaftConfig, RaftNode, StateMachine};
 use prost::Message;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -26,7 +26,7 @@ use crate::common::breaking_proxy::Cutting;
 use crate::common::clusters::{self, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
-use crate::support::counting::{Count, LARGE, Served, TIMEOUT, add, client, count, spawn};
+use crate::support::counting::{Count, LARGE, Served, StoredCount, TIMEOUT, add, client, count, spawn};
 use crate::support::scripted::assert_idle;
 
 fn open_streams<S: StateMachine>(node: &RaftNode<S>) -> usize {
@@ -158,7 +158,7 @@ async fn callers_of_one_client_see_every_acknowledged_command_through_lost_leade
     let mut cluster = TestCluster::start(3, |_| Count::default()).await;
     let mut edges = Vec::new();
     for node in cluster.nodes() {
-        edges.push(Served::start::<true>(node, |_| {}).await);
+        edges.push(Served::start(node, |_| {}).await);
     }
     let client = client(edges.iter().map(Served::endpoint), TIMEOUT);
     let seen = Arc::new(AtomicU64::new(0));
@@ -202,7 +202,7 @@ async fn callers_of_one_client_see_every_acknowledged_command_through_lost_leade
 #[tokio::test]
 async fn a_stopping_node_refuses_new_queries_at_once_and_finishes_a_slow_one() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let served = Served::start(cluster.leader().await, |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let response = service.read(ReceiverStream::new(receive)).await;
@@ -264,7 +264,7 @@ async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
     let cluster = TestCluster::start_with(3, builder, |_| Count::default()).await;
     let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
     until("it knows the leader", || follower.leader_id().is_some()).await;
-    let served = Served::start::<true>(follower.clone(), |_| {}).await;
+    let served = Served::start(follower.clone(), |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let mut message = SubmitItems::default();
     let ordered = (0..100).map(|id| command(id, b"a", |item| item.forward = true));
@@ -303,7 +303,7 @@ async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
 async fn a_command_that_arrives_with_its_cancellation_refuses_only_its_ordered_successors() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let node = cluster.leader().await;
-    let served = Served::start::<true>(node.clone(), |_| {}).await;
+    let served = Served::start(node.clone(), |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let mut commands = SubmitItems::default();
     let unordered = [0, 4];
@@ -330,7 +330,7 @@ async fn a_cancelled_long_poll_ends_at_once_and_the_one_that_shares_its_wait_goe
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let node = cluster.leader().await;
     node.propose(vec![1]).await.expect("applied");
-    let served = Served::start::<true>(node.clone(), |_| {}).await;
+    let served = Served::start(node.clone(), |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let (send, messages) = tokio::sync::mpsc::channel(1);
     let response = service.read(ReceiverStream::new(messages)).await;
@@ -385,7 +385,7 @@ struct RawItems {
 #[tokio::test]
 async fn a_query_is_refused_alone_if_it_is_malformed_or_misses_its_deadline() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let served = Served::start(cluster.leader().await, |_| {}).await;
     let item =
         |id: u64, query, change: fn(&mut ReadItem)| queries(id + 1, query, change).items[id as usize].encode_to_vec();
     let mut cut_off = item(1, "count", |_| {});
@@ -417,7 +417,7 @@ async fn a_query_is_refused_alone_if_it_is_malformed_or_misses_its_deadline() {
 async fn few_answers_are_made_for_a_caller_that_does_not_read() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let node = cluster.leader().await;
-    let served = Served::start::<true>(node.clone(), |_| {}).await;
+    let served = Served::start(node.clone(), |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let message = queries(1000, "large", |item| item.timeout_ms = 60_000);
     let unread = service.read(tokio_stream::once(message)).await;
@@ -519,7 +519,7 @@ async fn answers_leave_while_the_queries_behind_them_block() {
 #[tokio::test]
 async fn a_query_whose_deadline_has_passed_in_the_queue_never_runs() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let served = Served::start(cluster.leader().await, |_| {}).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let blocking = queries(64, "block", |item| item.timeout_ms = 60_000);
     let blocked = service.read(tokio_stream::once(blocking)).await;
@@ -541,8 +541,8 @@ async fn a_query_whose_deadline_has_passed_in_the_queue_never_runs() {
     assert_eq!(served.begun(), 64);
 }
 
-async fn block_64_queries_beside_long_polls<const SHARES_VIEWS: bool>() {
-    let cluster = TestCluster::start(1, |_| Count::<SHARES_VIEWS>::default()).await;
+async fn block_64_queries_beside_long_polls<S: StateMachine<View = u64>>(machine: fn() -> S) {
+    let cluster = TestCluster::start(1, move |_| machine()).await;
     let served = Served::start(cluster.leader().await, |_| {}).await;
     // A node holds no thread for these, whichever way they come.
     let mut polls = JoinSet::new();
@@ -564,14 +564,14 @@ async fn block_64_queries_beside_long_polls<const SHARES_VIEWS: bool>() {
 
 #[tokio::test]
 async fn long_polls_take_no_thread_and_64_queries_can_block_at_once() {
-    block_64_queries_beside_long_polls::<true>().await;
-    block_64_queries_beside_long_polls::<false>().await;
+    block_64_queries_beside_long_polls(Count::default).await;
+    block_64_queries_beside_long_polls(|| OnDisk::new(StoredCount::default()).expect("a store")).await;
 }
 
 #[tokio::test]
 async fn a_long_poll_without_news_keeps_its_connection() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let served = Served::start(cluster.leader().await, |_| {}).await;
     let proxy = Cutting::before(served.edge.local_addr().expect("TCP"), Vec::new()).await;
     let client = client([format!("http://{}", proxy.at)], Duration::from_millis(200));
     // On a busy machine the first dial may outlast the deadline.
@@ -589,7 +589,7 @@ async fn a_long_poll_without_news_keeps_its_connection() {
 #[tokio::test]
 async fn the_first_queries_of_many_callers_share_a_connection() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let served = Served::start(cluster.leader().await, |_| {}).await;
     let proxy = Cutting::before(served.edge.local_addr().expect("TCP"), Vec::new()).await;
     let client = client([format!("http://{}", proxy.at)], TIMEOUT);
     let reads = spawn(&client, 100, async |client| count(&client, Local).await);

@@ -1,5 +1,6 @@
 //! A service that counts its commands, and whose queries can block, fail, panic or return much.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status};
-use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+use conveyor_raft::state_machine::{ApplyContext, Batch, CommandError, Frozen, RestoreError, StoreError};
 use conveyor_raft::{RaftNode, ReadConsistency, StateMachine};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -18,14 +19,12 @@ pub(crate) const LARGE: usize = 5 << 20;
 
 /// A command is any bytes but none. Its response is the count so far.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Count<const SHARES_VIEWS: bool = true>(u64);
+pub(crate) struct Count(u64);
 
-impl<const SHARES_VIEWS: bool> StateMachine for Count<SHARES_VIEWS> {
+impl StateMachine for Count {
     type Command = Vec<u8>;
     type Response = u64;
     type View = u64;
-
-    const SHARES_VIEWS: bool = SHARES_VIEWS;
 
     fn encode(command: &Vec<u8>, out: &mut Vec<u8>) -> Result<(), CommandError> {
         out.extend(command);
@@ -72,9 +71,68 @@ impl<const SHARES_VIEWS: bool> StateMachine for Count<SHARES_VIEWS> {
     }
 }
 
-impl<const SHARES_VIEWS: bool> Frozen for Count<SHARES_VIEWS> {
+impl Frozen for Count {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self.0.to_le_bytes())
+    }
+}
+
+/// The same state as a store whose readers share no view. It lasts only as long as the process.
+#[derive(Default)]
+pub(crate) struct StoredCount(Count, BTreeMap<u64, Vec<u8>>);
+
+impl conveyor_raft::DiskStateMachine for StoredCount {
+    type Command = Vec<u8>;
+    type Response = u64;
+    type View = u64;
+
+    const SHARES_VIEWS: bool = false;
+
+    fn encode(command: &Vec<u8>, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        Count::encode(command, out)
+    }
+
+    fn decode(payload: &[u8]) -> Result<Vec<u8>, CommandError> {
+        Count::decode(payload)
+    }
+
+    fn encode_response(count: &u64) -> Option<Vec<u8>> {
+        Count::encode_response(count)
+    }
+
+    fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
+        Ok(self.1.clone().into_iter().collect())
+    }
+
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.0.0 == 0)
+    }
+
+    fn apply(&mut self, batch: Batch<'_, Vec<u8>, u64>) -> Result<(), StoreError> {
+        for (key, value) in batch.run(|context, command| Ok(self.0.apply(context, command)))? {
+            match value {
+                Some(value) => self.1.insert(key, value),
+                None => self.1.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn view(&self) -> Result<u64, StoreError> {
+        Ok(self.0.0)
+    }
+
+    fn export(count: &u64, _: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
+        out.extend(count.to_le_bytes());
+        Ok(None)
+    }
+
+    fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError> {
+        Ok(self.0.restore(parts)?)
     }
 }
 
@@ -132,18 +190,21 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    pub(crate) async fn start<const S: bool>(node: RaftNode<Count<S>>, change: impl FnOnce(&mut EdgeOptions)) -> Self {
+    pub(crate) async fn start<S: StateMachine<View = u64>>(
+        node: RaftNode<S>,
+        change: impl FnOnce(&mut EdgeOptions),
+    ) -> Self {
         let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
         change(&mut options);
         Self::with(node, EdgeBuilder::new(options)).await
     }
 
-    pub(crate) async fn with<const S: bool>(node: RaftNode<Count<S>>, builder: EdgeBuilder) -> Self {
+    pub(crate) async fn with<S: StateMachine<View = u64>>(node: RaftNode<S>, builder: EdgeBuilder) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let host = Arc::new(Host::default());
         let asked = Arc::clone(&host);
         let answer = move |count: &u64, query: &[u8]| asked.answer(*count, query);
-        let empty = || Ok(Count::default());
+        let empty = || Err(io::Error::other("no backups"));
         let edge = builder.serve_machine(node, listener, empty, answer);
         let edge = edge.expect("it serves");
         let host = HostGuard(host);

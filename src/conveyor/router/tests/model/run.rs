@@ -227,10 +227,10 @@ fn remembered(response: &RouterResponse) -> Check {
     let again = RouterResponse { duplicate: true, ..response.clone() };
     same("the answer as it is kept", RouterStateMachine::decode_response(&bytes), Some(again))?;
     // The follower then takes its own.
-    let Some(bytes) = RouterStateMachine::response_to_peer(response) else {
+    let Some(bytes) = response.to_peer() else {
         return Ok(());
     };
-    same("the answer to a peer", RouterStateMachine::response_from_peer(&bytes).as_ref(), Some(response))
+    same("the answer to a peer", RouterResponse::from_peer(&bytes).as_ref(), Some(response))
 }
 
 fn without_reasons(mut response: RouterResponse) -> RouterResponse {
