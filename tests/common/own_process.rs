@@ -4,6 +4,13 @@ use std::process::{Command, Stdio};
 
 const VARIABLE: &str = "CONVEYOR_TEST_IN_OWN_PROCESS";
 
+/// A process that runs only the calling test.
+pub(crate) fn this_test() -> Command {
+    let mut program = Command::new(std::env::current_exe().expect("this program"));
+    program.args(["--exact", std::thread::current().name().expect("a name"), "--nocapture"]);
+    program
+}
+
 /// `true` in a process that runs only the calling test. Elsewhere it runs the test in such a process, fails if
 /// that fails, and returns `false`: the caller returns then.
 pub(crate) fn in_own_process() -> bool {

@@ -26,6 +26,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::common::clusters::{self, Places, patient, until};
+use crate::common::own_process::this_test;
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
 use crate::common::wait::retry;
 use crate::common::{self, rest::watched};
@@ -72,13 +73,6 @@ fn command(number: u8, len: usize) -> (u8, String) {
 
 fn builder(node: u64) -> NodeBuilder {
     clusters::threaded(patient(node)).large_commands(true)
-}
-
-/// A process that runs only the calling test.
-fn this_test() -> Command {
-    let mut program = Command::new(std::env::current_exe().expect("this program"));
-    program.args(["--exact", std::thread::current().name().expect("a name"), "--nocapture"]);
-    program
 }
 
 async fn serve(settings: String) {

@@ -4,6 +4,7 @@ mod automatic_backups;
 mod backup;
 mod backup_names;
 mod backup_resources;
+mod batches;
 mod certs;
 #[path = "../common/mod.rs"]
 mod common;
