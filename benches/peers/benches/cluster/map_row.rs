@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use conveyor_raft::{InMemory, ProposeOptions, RaftNode, ReadConsistency};
 use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 
 use crate::cases::{Case, case};
 use crate::cluster::{Nodes, until};
@@ -23,6 +24,8 @@ const CASE: Case = case(1, 0, CLIENTS, VALUE_BYTES);
 /// The entries from one snapshot to the next. conveyor-raft's defaults give about as many for this map.
 const INTERVAL: u64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Well below the pause after which a node takes a fingerprint.
+const TRICKLE: Duration = Duration::from_millis(250);
 
 struct Ours {
     cluster: Nodes<InMemory<Tree>>,
@@ -44,6 +47,14 @@ impl Keys for Ours {
 }
 
 impl Ours {
+    /// Keeps the writes from pausing while another side is measured, which would then pay for our fingerprints.
+    async fn trickle(self: Arc<Self>) {
+        loop {
+            self.write(KEYS).await;
+            tokio::time::sleep(TRICKLE).await;
+        }
+    }
+
     fn snapshots(&self) -> u64 {
         let nodes = self.cluster.nodes.iter();
         nodes.map(|node| node.status().snapshots.taken).sum()
@@ -51,6 +62,8 @@ impl Ours {
 
     /// Fails unless all nodes reach the same map.
     async fn finish(&self) {
+        // A command of the trickle that is still on its way then changes nothing.
+        self.write(KEYS).await;
         let expected = self.leader.applied();
         for node in &self.cluster.nodes {
             let applied = node.wait_applied(expected.id.index, TIMEOUT).await;
@@ -105,6 +118,7 @@ struct Sample {
 struct Side {
     cluster: Cluster,
     network: Network,
+    trickle: JoinSet<()>,
     /// The number of the next command.
     next: u64,
     samples: Vec<Sample>,
@@ -116,6 +130,7 @@ impl Side {
     /// Runs for half an interval, so that every later run has a snapshot in its middle.
     async fn start(servers: &Runtime, folder: &Path, library: Library) -> Self {
         let network = Network::new(CASE.nodes, Link::of(CASE));
+        let mut trickle = JoinSet::new();
         let cluster = match library {
             Library::Ours(settings, _) => {
                 let mut setup = network.setup();
@@ -126,7 +141,9 @@ impl Side {
                 let full = || InMemory::new(Tree::full(KEYS));
                 let cluster = Nodes::start_with(folder, setup, full).await;
                 let leader = cluster.leader().clone();
-                Cluster::Ours(Arc::new(Ours { cluster, leader }))
+                let ours = Arc::new(Ours { cluster, leader });
+                trickle.spawn(Arc::clone(&ours).trickle());
+                Cluster::Ours(ours)
             }
             Library::Openraft(parts, tcp) => {
                 let kind = (parts, State::Map(INTERVAL));
@@ -137,7 +154,7 @@ impl Side {
         };
         let warm_up = INTERVAL / 2;
         cluster.run(KEYS, warm_up).await;
-        Self { cluster, network, next: KEYS + warm_up, samples: Vec::new(), disk: DiskBytes::default() }
+        Self { cluster, network, trickle, next: KEYS + warm_up, samples: Vec::new(), disk: DiskBytes::default() }
     }
 
     async fn take_sample(&mut self, name: &str) {
@@ -200,7 +217,8 @@ pub(crate) async fn measure(servers: &Runtime, folder: &Path, columns: &[usize])
         let (name, side) = &mut sides[nth];
         side.take_sample(name).await;
     }
-    for (name, side) in sides {
+    for (name, mut side) in sides {
+        side.trickle.shutdown().await;
         side.report(name);
         match &side.cluster {
             Cluster::Ours(ours) => ours.finish().await,
