@@ -5,6 +5,7 @@
 //!
 //! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
 //! * `cluster_ways/...` gives a counter batches, pipelines or `propose_once` from many callers, on the RAM file system.
+//! * `offsets/node/{batch,packed}` gives a serde map batches from 32 callers, or each batch as one command.
 //!
 //! The others run only when they are named:
 //!
@@ -22,6 +23,8 @@
 mod common;
 mod load;
 mod map;
+#[path = "../common/offsets.rs"]
+mod offsets;
 mod states;
 mod store;
 mod ways;
@@ -129,6 +132,7 @@ fn main() {
     if ARGS.runs_criterion(&["follower", "store"]) {
         track(&runtime, "cluster_commit", &CLIENTS, PeerCompression::None);
         ways::track(&runtime);
+        ways::track_offsets(&runtime);
         if ARGS.includes_long() {
             track(&runtime, "cluster_payload", &PAYLOADS, PeerCompression::None);
             track(&runtime, "cluster_lz4", &PAYLOADS, PeerCompression::Lz4);

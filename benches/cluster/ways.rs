@@ -1,4 +1,4 @@
-//! The ways to have many commands in flight. The state is a counter, so that the way itself takes the time.
+//! The ways to have many commands in flight. The states are simple, so that the way itself takes the time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +15,7 @@ use crate::common::BenchCluster;
 use crate::common::harness;
 use crate::common::medium::media;
 use crate::load::{FORWARD, Role};
+use crate::offsets::{self, Command, Offsets, Response, Target};
 
 /// The commands that a pipeline has in flight, as many as a batch has.
 const IN_FLIGHT: u64 = 256;
@@ -107,22 +108,22 @@ async fn run(cluster: &BenchCluster<InMemory<Counter>>, way: Way, role: Role, co
     time
 }
 
+fn start<T: SerdeStateMachine + Default>(runtime: &Runtime) -> BenchCluster<InMemory<T>> {
+    let [ram, _] = media();
+    let folder = ram.folder();
+    runtime.block_on(BenchCluster::start_with(Default::default(), &folder, PeerCompression::None, |builder| builder))
+}
+
 pub(crate) fn track(runtime: &Runtime) {
     let mut criterion = harness::criterion(10, 2);
     let mut group = harness::group(&mut criterion, "cluster_ways");
     group.throughput(Throughput::Elements(1));
-    let [ram, _] = media();
-    let start = || {
-        let folder = ram.folder();
-        runtime
-            .block_on(BenchCluster::start_with(Default::default(), &folder, PeerCompression::None, |builder| builder))
-    };
 
     // Started by the first sample, so that a list or a filter starts nothing.
-    let mut cluster = None;
+    let mut cluster: Option<BenchCluster<InMemory<Counter>>> = None;
     for (name, way, role) in CASES {
         group.bench_function(name, |bencher| {
-            let cluster = cluster.get_or_insert_with(start);
+            let cluster = cluster.get_or_insert_with(|| start(runtime));
             bencher.iter_custom(|count| runtime.block_on(run(cluster, way, role, count)));
         });
     }
@@ -130,4 +131,25 @@ pub(crate) fn track(runtime: &Runtime) {
         runtime.block_on(cluster.verify_and_stop());
     }
     group.finish();
+}
+
+impl Target for RaftNode<InMemory<Offsets>> {
+    async fn batch(&self, commands: Vec<Command>) -> Vec<Option<Response>> {
+        self.propose_batch(commands).await.expect("no command is refused")
+    }
+
+    async fn once(&self, command: Command) -> Response {
+        self.propose_once(command).await.expect("no command is refused")
+    }
+}
+
+pub(crate) fn track_offsets(runtime: &Runtime) {
+    let started = offsets::track(runtime, "node", || {
+        let cluster = start::<Offsets>(runtime);
+        let leader = runtime.block_on(cluster.leader());
+        (cluster, leader)
+    });
+    if let Some(cluster) = started {
+        runtime.block_on(cluster.verify_and_stop());
+    }
 }

@@ -1,6 +1,7 @@
 //! A map as a service of three processes with their default settings, called by the Rust client, and beside etcd.
 //!
-//! `headline/service/{commands,queries,mixed}` are benchmarks of our side without TLS.
+//! `headline/service/{commands,queries,mixed}` are benchmarks of our side without TLS. `offsets/client/batch`
+//! gives a map batches from 32 callers, and `offsets/client/packed` each batch as one command.
 //!
 //! `cargo bench --bench service -- service` prints the table of `docs/benchmarks.md`. Each side runs with and without
 //! TLS for its clients. In each round, every side gets a new cluster, which is filled and then measured under each
@@ -25,6 +26,8 @@ mod harness;
 mod headline;
 mod load;
 mod map;
+#[path = "../common/offsets.rs"]
+mod offsets;
 #[path = "../common/servers.rs"]
 mod servers;
 
@@ -65,14 +68,22 @@ fn main() -> ExitCode {
     }
     if ARGS.runs_criterion(&["service"]) {
         let runtime = runtime();
+        let side = Side { name: "conveyor-raft".to_owned(), program: this_program(), is_etcd: false, has_tls: false };
         headline::track(&runtime, sizes(short()), || {
-            let side =
-                Side { name: "conveyor-raft".to_owned(), program: this_program(), is_etcd: false, has_tls: false };
             let servers = Servers::start(&side, Path::new(CERTS_PROGRAM), short());
             let _context = runtime.enter();
             let store = map::MapClient::new(endpoints(&side, &servers), None);
             (servers, store)
         });
+        let started = offsets::track(&runtime, "client", || {
+            let servers = Servers::start_with(&side, Path::new(CERTS_PROGRAM), short(), &[(map::OFFSETS, "1")]);
+            let _context = runtime.enter();
+            let client = map::offsets_client(endpoints(&side, &servers));
+            (servers, client)
+        });
+        if let Some(mut servers) = started {
+            servers.assert_running();
+        }
     }
     if ARGS.runs_load("service") {
         compare(ARGS.is_brief());

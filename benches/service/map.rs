@@ -11,9 +11,12 @@ use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::load::{Error, Store, TIMEOUT, key_text, value_text};
+use crate::offsets::{Command, Offsets, Response, Target};
 
 /// If this variable is set, a node serves the persistent map.
 pub(crate) const PERSISTENT: &str = "CONVEYOR_SERVICE_NODE_IS_PERSISTENT";
+/// If this variable is set, a node serves the map of offsets.
+pub(crate) const OFFSETS: &str = "CONVEYOR_SERVICE_NODE_HAS_OFFSETS";
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Map(BTreeMap<String, String>);
@@ -59,7 +62,17 @@ pub(crate) fn serve() -> ExitCode {
     if std::env::var_os(PERSISTENT).is_some() {
         return ServerBuilder::new(InMemory::<PersistentMap>::default).run();
     }
+    if std::env::var_os(OFFSETS).is_some() {
+        return ServerBuilder::new(InMemory::<Offsets>::default).run();
+    }
     ServerBuilder::new(InMemory::<Map>::default).typed_queries(|map, key: String| Ok(map.0.get(&key).cloned())).run()
+}
+
+fn options(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> ClientOptions {
+    let mut options = ClientOptions::new(endpoints, identity);
+    // The first call waits for the cluster to start.
+    options.deadline = TIMEOUT;
+    options
 }
 
 #[derive(Clone)]
@@ -67,10 +80,7 @@ pub(crate) struct MapClient(TypedClient<InMemory<Map>, str, Option<String>>);
 
 impl MapClient {
     pub(crate) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
-        let mut options = ClientOptions::new(endpoints, identity);
-        // The first call waits for the cluster to start.
-        options.deadline = TIMEOUT;
-        Self(TypedClient::new(options).expect("valid endpoints"))
+        Self(TypedClient::new(options(endpoints, identity)).expect("valid endpoints"))
     }
 }
 
@@ -85,5 +95,19 @@ impl Store for MapClient {
         let query = self.0.query(&key, ReadConsistency::Linearizable);
         let (_index, value) = query.await?;
         Ok(value)
+    }
+}
+
+pub(crate) fn offsets_client(endpoints: Vec<String>) -> TypedClient<InMemory<Offsets>> {
+    TypedClient::new(options(endpoints, None)).expect("valid endpoints")
+}
+
+impl Target for TypedClient<InMemory<Offsets>> {
+    async fn batch(&self, commands: Vec<Command>) -> Vec<Option<Response>> {
+        self.propose_batch(&commands).await.expect("no command is refused")
+    }
+
+    async fn once(&self, command: Command) -> Response {
+        self.propose_once(&command).await.expect("no command is refused")
     }
 }
