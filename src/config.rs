@@ -393,8 +393,12 @@ pub mod limits {
     pub const MAX_SESSIONS: usize = 100_000;
     /// How far a command's sequence number may be above the lowest one that the client still waits for.
     pub(crate) const SESSION_WINDOW: u64 = 256;
-    /// Bytes of responses kept for one session.
+    /// The same from feature level 5 on.
+    pub(crate) const WIDE_SESSION_WINDOW: u64 = 16_384;
+    /// Bytes of responses kept for one session. From feature level 5 on, they grow with the numbers above its floor.
     pub(crate) const SESSION_ANSWER_BYTES: usize = 16 << 10;
+    /// No session gets that further room while all sessions together have this many bytes.
+    pub(crate) const SESSION_TABLE_BYTES: u64 = 32 << 20;
     /// A session expires after this idle time, in microseconds of log time with a leader.
     // Unit tests wait it out, heartbeat by heartbeat.
     pub const SESSION_IDLE_US: u64 = if cfg!(test) { 1 } else { 10 } * 60 * 1_000_000;

@@ -16,6 +16,7 @@ use super::apply::replica_error::ViewError;
 use super::apply::sessions::SessionSummary;
 use super::apply::state_view::StateView;
 use super::apply::store_views::Opened;
+use super::batch_window::BatchWindow;
 use super::clock::Clock;
 use super::events::{EventSink, NodeEvent};
 use super::footprint::Footprint;
@@ -90,6 +91,8 @@ pub(crate) struct NodeContext {
     pub(super) forward_permits: Arc<Semaphore>,
     /// How long entries took to apply. The applier adds its work, and the driver takes it to decide what to admit.
     pub(crate) apply_time: ApplyTime,
+    /// What batches may have in flight. The applier writes it, and each batch counts itself.
+    pub(crate) batch_window: BatchWindow,
     /// The commands that may wait for one sync of the log without holding each other up.
     /// The driver writes it for the client edge.
     pub(super) commands_per_sync: Arc<AtomicU64>,
@@ -207,6 +210,7 @@ impl NodeContext {
             forward_permits: in_use
                 .semaphore("pipelined proposals on their way to the leader", limits::MAX_FORWARDS_IN_FLIGHT),
             apply_time: ApplyTime::default(),
+            batch_window: BatchWindow::new(budgets.queued),
             commands_per_sync: Arc::default(),
             in_use,
             digests: StateDigests::new(options.digest_every.unwrap_or(limits::DIGEST_EVERY)),
@@ -308,6 +312,7 @@ impl NodeContext {
         self.sessions.store(sessions.open as u64, Ordering::Relaxed);
         self.newest_unbound_session.store(sessions.newest_unbound, Ordering::Release);
         self.binds_sessions.store(sessions.binds, Ordering::Release);
+        self.batch_window.set_open(sessions.takes_long_rounds);
     }
 
     pub(crate) fn sessions(&self) -> u64 {

@@ -10,12 +10,8 @@ use super::failure::{AttemptError, Failed};
 use super::pool::PooledSession;
 use super::round::{OnRefusal, Round, Timeout};
 use crate::concurrency::lock;
-use crate::config::limits::SESSION_WINDOW;
 use crate::error::ProposeError;
 use crate::state_machine::CommandError;
-
-/// The most commands in a round.
-pub(crate) const MAX_ROUND: usize = SESSION_WINDOW as usize;
 
 /// Why a batch has stopped, and how far it got. `R` is the state machine's response.
 ///
@@ -164,7 +160,7 @@ impl<R> Batch<R> {
 
         let goes_on = applied == round.len() || round.needs_new_session();
         let result = if goes_on { Ok(()) } else { Err(round.failure(applied)) };
-        self.outcomes.extend(round.into_results().take(applied).map(|result| result.ok().and_then(&mut read)));
+        self.outcomes.extend(round.into_responses().take(applied).map(|response| response.and_then(&mut read)));
         result
     }
 
@@ -179,34 +175,4 @@ impl<R> Batch<R> {
         progress.session = progress.session.filter(|_| unknown > 0).map(PooledSession::without_turn);
         Err(BatchError { outcomes, unknown, cause, rest: Rest(Arc::new(Mutex::new(Some(progress)))) })
     }
-}
-
-/// Takes the commands of the next round, which ends before one that cannot be encoded. Only a round of a single
-/// command has more than `max_bytes`.
-///
-/// # Errors
-/// If the first command cannot be encoded.
-pub(crate) fn next_round<C, E>(
-    encoded: impl Iterator<Item = Result<C, E>>,
-    len: impl Fn(&C) -> usize,
-    max_bytes: usize,
-) -> Result<Vec<C>, E> {
-    let mut round = Vec::with_capacity(encoded.size_hint().0.min(MAX_ROUND));
-    let mut bytes = 0;
-    for command in encoded.take(MAX_ROUND) {
-        let command = match command {
-            Ok(command) if round.is_empty() || bytes + len(&command) <= max_bytes => command,
-            Err(error) if round.is_empty() => return Err(error),
-            _ => break,
-        };
-
-        let last = len(&command);
-        bytes += last;
-        round.push(command);
-        // The next command is probably as large, and would be encoded in vain.
-        if bytes + last > max_bytes {
-            break;
-        }
-    }
-    Ok(round)
 }

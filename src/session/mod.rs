@@ -15,6 +15,7 @@ pub(crate) mod batch;
 mod failure;
 pub(crate) mod pool;
 mod round;
+pub(crate) mod round_size;
 #[cfg(test)]
 mod tests;
 

@@ -147,11 +147,23 @@ impl<R, E: AttemptError> Round<R, E> {
 
     /// Takes the replies to the commands that were sent last, in their order. One that is missing counts as unknown.
     pub(crate) fn record(&mut self, replies: impl IntoIterator<Item = Result<R, Failure<E>>>) {
-        let mut replies = replies.into_iter();
-        let mut unknown = 0;
+        self.record_after(Vec::new(), replies);
+    }
+
+    /// As [`record`](Self::record), if the first of those commands have these `responses`.
+    pub(crate) fn record_after(&mut self, responses: Vec<R>, replies: impl IntoIterator<Item = Result<R, Failure<E>>>) {
         self.awaits_replies = false;
         self.known.reserve(self.sent.end.saturating_sub(self.known.len()));
-        for nth in self.sent.clone() {
+        let rest = self.sent.start + responses.len()..self.sent.end;
+        if self.sent.start == self.known.len() {
+            self.known.extend(responses.into_iter().map(Ok));
+        } else {
+            self.sent.clone().zip(responses).for_each(|(nth, response)| self.learn(nth, Ok(response)));
+        }
+
+        let mut replies = replies.into_iter();
+        let mut unknown = 0;
+        for nth in rest {
             let reply = replies.next().unwrap_or_else(|| Err(Failure::unanswered()));
             unknown += usize::from(reply.as_ref().is_err_and(|failure| failure.certainty == Certainty::Unknown));
             self.learn(nth, reply);
@@ -264,7 +276,13 @@ impl<R, E: AttemptError> Round<R, E> {
         self.has_lost_session() && self.unknown() == 0
     }
 
+    /// The response of each command that has had a reply.
+    pub(super) fn into_responses(self) -> impl Iterator<Item = Option<R>> {
+        self.known.into_iter().map(Result::ok)
+    }
+
     /// The result of each command.
+    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn into_results(self) -> impl Iterator<Item = Result<R, Failed<E>>> {
         let known = self.known.into_iter().map(|known| known.map_err(|failed| *failed));
         known.chain(std::iter::repeat_with(|| Err(unsent()))).take(self.len)

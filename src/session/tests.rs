@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::batch::{BatchError, MAX_ROUND, next_round};
+use super::batch::BatchError;
 use super::pool::SessionPool;
 use super::{AttemptError, Batch, Failure, OnRefusal, Round, Step, Timeout};
 use crate::error::{ProposeError, SessionRefusal};
@@ -39,17 +39,6 @@ fn attempt(round: &mut Round<(), ProposeError>, now: Instant, letters: &str) -> 
             Step::Done => return None,
         }
     }
-}
-
-#[test]
-fn a_round_ends_at_the_window_at_its_bytes_or_before_an_invalid_command() {
-    let round = |lens: &[Result<usize, ()>]| next_round(lens.iter().copied(), |len| *len, 1000);
-    assert_eq!(round(&[Ok(1); 300]), Ok(vec![1; MAX_ROUND]));
-    assert_eq!(round(&[Ok(500); 3]), Ok(vec![500; 2]));
-    assert_eq!(round(&[Ok(1), Ok(1000), Ok(1)]), Ok(vec![1]));
-    assert_eq!(round(&[Ok(5000), Ok(1)]), Ok(vec![5000]));
-    assert_eq!(round(&[Ok(1), Err(()), Ok(1)]), Ok(vec![1]));
-    assert_eq!(round(&[Err(()), Ok(1)]), Err(()));
 }
 
 #[test]

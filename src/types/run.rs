@@ -25,6 +25,12 @@ impl Packer {
         self.count
     }
 
+    /// Makes room for as many as fit of `count` items with `len` bytes each.
+    pub(crate) fn reserve(&mut self, count: usize, len: usize) {
+        self.bytes.reserve((count.min(MAX_COUNT) * (PREFIX + len)).min(MAX_BYTES));
+    }
+
+    #[inline]
     pub(crate) fn has_room(&self, item: &[u8]) -> bool {
         self.count < MAX_COUNT && is_short(item) && self.bytes.len() + PREFIX + item.len() <= MAX_BYTES
     }

@@ -334,7 +334,7 @@ async fn session_refusals_state_their_certainty() {
     let status = in_session(&mut router, at(session, 4, 4), noop.clone()).await;
     let stale = refusal(&status.expect_err("below the floor"));
     assert_eq!(stale, ("Stale".to_owned(), Certainty::Unknown));
-    let status = in_session(&mut router, at(session, 900, 5), noop.clone()).await;
+    let status = in_session(&mut router, at(session, 20_000, 5), noop.clone()).await;
     let ahead = refusal(&status.expect_err("too far"));
     assert_eq!(ahead, ("TooFarAhead".to_owned(), Certainty::NotApplied));
 

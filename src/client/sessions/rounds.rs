@@ -10,11 +10,12 @@ use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::pause;
 use crate::session::Batch;
-use crate::session::batch::{BatchError, MAX_ROUND, next_round};
+use crate::session::batch::BatchError;
+use crate::session::round_size::{FIRST_WINDOW, next_round};
 use crate::state_machine::StateMachine;
 
 /// The fields beside a command have less than 128 bytes, so a round has 256 KiB unless it is one command.
-const ROUND_BYTES: usize = (256 << 10) - 128 * MAX_ROUND;
+const ROUND_BYTES: usize = (256 << 10) - 128 * FIRST_WINDOW;
 
 impl Client {
     /// Applies the commands of a batch in order, from where it stands.
@@ -57,6 +58,8 @@ impl Client {
 
     fn encode_round<S: StateMachine>(&self, commands: &[S::Command]) -> Result<Vec<EncodedCommand>, ClientError> {
         let encoded = commands.iter().take(self.inner.under_way).map(EncodedCommand::of::<S>);
-        next_round(encoded, |command: &EncodedCommand| command.bytes.len(), ROUND_BYTES)
+        let mut round = Vec::new();
+        next_round(encoded, |command| command.bytes.len(), (FIRST_WINDOW, ROUND_BYTES), |command| round.push(command))?;
+        Ok(round)
     }
 }

@@ -16,6 +16,7 @@ use self::retry::Retry;
 use super::apply_time::{Slice, Work};
 use super::copy_policy::{CopyPolicy, Treatment, pause};
 use super::memory_views::View;
+use super::outcomes::Outcomes;
 use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, Put, following, frozen_for};
@@ -24,9 +25,8 @@ use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, entries_in};
 use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
-use crate::node::proposal::pending::{Outcome, PendingProposal, unknown};
+use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::trace::{self, Trace};
-use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{Changes, Frozen, StateMachine, StoreError, replaying};
 use crate::types::{AdviceKind, EntryKind, LogId, LogIndex, Micros};
 
@@ -99,7 +99,7 @@ pub(crate) struct Applier<S: StateMachine> {
     /// The first entry of the batch that a proposer may wait for.
     first_pending: Option<LogIndex>,
     /// Outcomes of the batch; sent once readers can see the state that they are about.
-    outcomes: VecDeque<(LogId, Outcome<S::Response>)>,
+    outcomes: Outcomes<S::Response>,
     /// A buffer for the proposals that are being answered, reused to avoid an allocation.
     answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
@@ -144,7 +144,7 @@ impl<S: StateMachine> Applier<S> {
             context,
             view,
             first_pending: None,
-            outcomes: VecDeque::new(),
+            outcomes: Outcomes::new(),
             answered: VecDeque::new(),
             skips: BTreeSet::new(),
             policy,
@@ -220,7 +220,7 @@ impl<S: StateMachine> Applier<S> {
         let unviewed = self.view.release();
         self.quarantined |= done.is_err();
         if self.quarantined {
-            self.outcomes.clear();
+            self.outcomes.truncate(0);
         }
 
         if let Some(last) = last {
@@ -236,35 +236,20 @@ impl<S: StateMachine> Applier<S> {
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
         self.context.pending.take_through(last, &mut self.answered);
-        let mut others = Vec::new();
         let mut to_peers = Vec::new();
-        // An outcome is large, and `Peekable` would copy each several times.
-        let outcomes = &mut self.outcomes;
         for proposal in self.answered.drain(..) {
-            let outcome_of = |at: LogId| {
-                // The proposals of earlier outcomes have expired, or were forwarded.
-                while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
-                    others.push(other);
-                }
-                match outcomes.pop_front_if(|(id, _)| *id == at) {
-                    Some((_, outcome)) => untyped(outcome),
-                    None => Err(unknown(at)),
-                }
-            };
-            proposal.answer_with(outcome_of, |answer| to_peers.push(answer));
+            self.outcomes.answer(proposal, |answer| to_peers.push(answer));
         }
 
         if !to_peers.is_empty() {
             self.context.inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
         let forwarded = &self.context.forwarded;
-        let later = self.outcomes.drain(..);
+        let rest = self.outcomes.take_rest();
         if self.quarantined {
             forwarded.stop();
         } else if forwarded.any() {
-            let applied = self.context.applied_index();
-            let outcomes = others.into_iter().chain(later).map(|(id, outcome)| (id, untyped(outcome)));
-            forwarded.applied(applied, outcomes);
+            forwarded.applied(self.context.applied_index(), rest);
         }
     }
 
@@ -377,6 +362,7 @@ impl<S: StateMachine> Applier<S> {
     fn report_work(&self, work: Work) {
         if self.policy.is_some() {
             self.context.apply_time.add(work);
+            self.context.batch_window.measure(work);
         }
     }
 
@@ -578,6 +564,7 @@ impl<S: StateMachine> Applier<S> {
         };
         let work = self.slice.work();
         self.context.apply_time.add(work);
+        self.context.batch_window.measure(work);
         policy.end_slice(work);
         // The answers outdate a kept view, and readers have no pause in which to make the next one.
         let renews_view = job_goes_on && policy.treatment() == Treatment::Keep;
@@ -628,7 +615,7 @@ impl<S: StateMachine> Applier<S> {
         let mut apply = || {
             let outcome = current.state.apply(entry, current.time_us, &mut self.changes)?;
             if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push_back((id, outcome));
+                self.outcomes.push(id, outcome);
             }
             Ok(())
         };
@@ -712,11 +699,6 @@ fn new_policy<S: StateMachine>(current: &CurrentState<S>) -> CopyPolicy {
 /// that the last one has left, ever more scattered, and takes twice as long to make and to free.
 fn merge_freed_blocks() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(4096)));
-}
-
-#[inline]
-fn untyped<R: Send + 'static>(outcome: Outcome<R>) -> Outcome {
-    outcome.map(|response| response.map(AnyResponse::new))
 }
 
 /// The answer to [`ApplyJob::Fingerprint`].

@@ -3,13 +3,13 @@
 use std::io::{self, Read, Write};
 
 use super::replica_error::{ApplyError, EntryError, LoadError};
-use super::sessions::{SessionLimits, Sessions, Upkeep, Verdict};
+use super::sessions::{Serving, SessionLimits, Sessions, Upkeep, Verdict};
 use super::store_records::Progress;
 use crate::core::{LEVEL_5, READ_LEVEL, digests_conflict};
 use crate::entry::{EntryRef, FrameError};
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
-use crate::node::proposal::envelope;
+use crate::node::proposal::envelope::{self, InSession};
 use crate::node::proposal::pending::Outcome;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::untyped::info::MachineInfo;
@@ -231,7 +231,7 @@ pub(super) fn apply_entry<S: StateMachine>(
             sessions.begin_term(entry.time_us.saturating_sub(before_us));
             Ok(Ok(None))
         }
-        EntryKind::Command => command::<S>(sessions, &context, entry.payload, apply),
+        EntryKind::Command => command::<S>(sessions, &context, level, entry.payload, apply),
         EntryKind::System => system(sessions, &context, level, entry.payload),
         // The core applies configurations.
         EntryKind::Configuration => Ok(Ok(None)),
@@ -260,23 +260,36 @@ fn system<R>(
 fn command<S: StateMachine>(
     sessions: &mut Sessions,
     context: &ApplyContext,
+    level: u32,
     payload: &[u8],
     apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
 ) -> Result<Outcome<S::Response>, EntryError> {
     let (session, command) = envelope::open(payload)?;
+    let apply = || apply(context, command);
     let Some(at) = session else {
-        let response = apply(context, command)?;
-        return Ok(Ok(Some(response)));
+        return Ok(Ok(Some(apply()?)));
     };
+    sessions.serve(context.time_us, at.session, level, upkeep::<S>(), |session| once::<S>(session, at, apply))
+}
 
-    let upkeep = match (S::INTERNALS.on_disk, S::INTERNALS.compares_sessions()) {
+fn upkeep<S: StateMachine>() -> Upkeep {
+    match (S::INTERNALS.on_disk, S::INTERNALS.compares_sessions()) {
         (true, _) => Upkeep::Clones,
         (false, true) => Upkeep::Digest,
         (false, false) => Upkeep::Records,
-    };
+    }
+}
+
+/// Calls `apply` unless the session has seen the command, or refuses it.
+#[inline]
+fn once<S: StateMachine>(
+    session: &mut Serving<'_>,
+    at: InSession,
+    apply: impl FnOnce() -> Result<S::Response, EntryError>,
+) -> Result<Outcome<S::Response>, EntryError> {
     let mut response = None;
-    let verdict = sessions.apply(context.time_us, at, upkeep, || {
-        let response = response.insert(apply(context, command)?);
+    let verdict = session.apply(at, || {
+        let response = response.insert(apply()?);
         Ok::<_, EntryError>(S::encode_response(response))
     });
 

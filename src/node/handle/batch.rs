@@ -1,36 +1,49 @@
 //! [`RaftNode::propose_batch`]: many commands, each exactly once and in order.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use tokio::sync::mpsc;
 
 use super::once::first_of;
-use super::pipeline::PipelineTicket;
 use super::session::{start_timeout, until};
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::config::limits::MAX_FORWARD_BYTES;
 use crate::error::ProposeError;
 use crate::node::proposal::UNANSWERED;
+use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes};
 use crate::node::proposal::envelope::InSession;
-use crate::session::batch::{BatchError, next_round};
+use crate::session::batch::BatchError;
+use crate::session::round_size::{FIRST_WINDOW, next_round, next_window};
 use crate::session::{Batch, Cure, Failure, Round, Step, Timeout};
 use crate::state_machine::{CommandError, StateMachine};
 
 /// The bytes of a batch's first round, which hold a whole window of commands of 1 KiB.
 const FIRST_ROUND_BYTES: usize = 320 << 10;
 
-/// The [kind](StateMachine::command_kind) and the payload of a command.
-type Encoded = (usize, Bytes);
+/// The commands of a round.
+struct Encoded {
+    /// The [kind](StateMachine::command_kind) of each.
+    kinds: Vec<usize>,
+    runs: Vec<CommandRun>,
+}
+
+/// The replies to an attempt, from its first command on. Mostly all are responses, which take less room by themselves.
+struct Replies<R> {
+    responses: Vec<R>,
+    rest: Vec<Result<R, ProposeError>>,
+}
 
 /// # Batches
 impl<S: StateMachine> RaftNode<S> {
     /// Applies the commands in order, each exactly once, and returns their responses in that order. The call works at
     /// any node and repeats commands through elections, as [`propose_once`](Self::propose_once) does. A batch may have
-    /// any length. Up to 256 of its commands are in flight, and it fails once none has been applied for 5 s.
+    /// any length, and fails once none of its commands has been applied for 5 s. At first 256 of them are in flight,
+    /// and up to 16,384 while they are applied quickly.
     ///
     /// An outcome is `None` if the command was applied, but its response was lost and the cluster had not stored it.
-    /// The commands in flight share 16 KiB for that. A follower also gives `None` for a command that it has not
-    /// applied in time itself.
+    /// The commands in flight share 16 KiB for that, or 64 bytes for each if that is more. A follower also gives `None`
+    /// for a command that it has not applied in time itself.
     ///
     /// A batch is not atomic: other commands may come between its own, and it may stop halfway. If you drop the
     /// future, the commands up to some point are applied once, and the others never.
@@ -105,21 +118,25 @@ impl<S: StateMachine> RaftNode<S> {
         commands: Vec<S::Command>,
         batch: &mut Batch<S::Response>,
     ) -> Result<(), ProposeError> {
-        let mut max_bytes = FIRST_ROUND_BYTES;
+        let shared = &self.context().batch_window;
+        let _share = shared.enter();
+        let mut limits = (FIRST_WINDOW, FIRST_ROUND_BYTES);
         while let Some(next) = batch.next_command() {
             let timeout = batch.timeout();
             let session = match batch.session() {
                 Some(session) => session,
                 none => none.insert(self.pooled_session(timeout).await?),
             };
-            let encoded = self.encode_round(first_of(session), &commands[next..], max_bytes)?;
+            let encoded = self.encode_round(first_of(session), &commands[next..], limits)?;
 
             let began = Instant::now();
-            let mut round = batch.begin_round(encoded.len());
+            let mut round = batch.begin_round(encoded.kinds.len());
             self.repeat_round(&encoded, &mut round).await;
             // Rounds grow only while they are quick, since one that outlasts its timeout has to be sent twice.
-            let is_quick = began.elapsed() < timeout.length / 16;
-            max_bytes = if is_quick { MAX_FORWARD_BYTES.min(4 * max_bytes) } else { FIRST_ROUND_BYTES };
+            let took = began.elapsed();
+            let is_quick = took < timeout.length / 16;
+            let wider = (next_window(round.applied(), took, shared.allowed()), MAX_FORWARD_BYTES.min(4 * limits.1));
+            limits = if is_quick { wider } else { (FIRST_WINDOW, FIRST_ROUND_BYTES) };
 
             batch.end_round(round, Some).map_err(|failed| match failed.last.cure {
                 // Its certainty is `Unknown` too, and it says that resuming is useless.
@@ -134,16 +151,19 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         first: InSession,
         commands: &[S::Command],
-        max_bytes: usize,
-    ) -> Result<Vec<Encoded>, CommandError> {
-        let encoded = (0..).zip(commands).map(|(nth, command)| {
-            self.encode(Some(first.after(nth)), command).map(|payload| (S::command_kind(command), payload))
-        });
-        next_round(encoded, |(_, payload): &Encoded| payload.len(), max_bytes)
+        limits: (usize, usize),
+    ) -> Result<Encoded, CommandError> {
+        let mut runs = RunBuilder::new(commands.len().min(limits.0));
+        let mut kinds = Vec::with_capacity(commands.len().min(limits.0));
+        let encoded =
+            (0..).zip(commands).map(|(nth, command)| self.encode_as::<S>(Some(first.after(nth)), command, None));
+        let count = next_round(encoded, |payload| payload.len(), limits, |payload| runs.push(payload))?;
+        kinds.extend(commands[..count].iter().map(S::command_kind));
+        Ok(Encoded { kinds, runs: runs.finish() })
     }
 
     /// Sends a round until it has ended.
-    async fn repeat_round(&self, commands: &[Encoded], round: &mut Round<S::Response, ProposeError>) {
+    async fn repeat_round(&self, encoded: &Encoded, round: &mut Round<S::Response, ProposeError>) {
         let judge = |error| match error {
             // The commands before it have taken its time, or the leader has changed under them.
             ProposeError::Deadline | ProposeError::Overtaking => Failure::at_node(error, true),
@@ -155,8 +175,8 @@ impl<S: StateMachine> RaftNode<S> {
             round.note_applied(self.applied_index(), now);
             match round.next(now) {
                 Step::Send(open) => {
-                    let replies = self.attempt_round(&commands[open], round.timeout()).await;
-                    round.record(replies.into_iter().map(|reply| reply.map_err(judge)));
+                    let Replies { responses, rest } = self.attempt_round(encoded, open, round.timeout()).await;
+                    round.record_after(responses, rest.into_iter().map(|reply| reply.map_err(judge)));
                 }
                 Step::Wait(pause) if pause < round.timeout().left(now) => tokio::time::sleep(pause).await,
                 Step::Wait(_) | Step::Done => return,
@@ -164,32 +184,107 @@ impl<S: StateMachine> RaftNode<S> {
         }
     }
 
-    /// Sends commands once. Each attempt has a pipeline of its own, since a failure breaks it.
-    async fn attempt_round(&self, commands: &[Encoded], timeout: Timeout) -> Vec<Result<S::Response, ProposeError>> {
+    /// Sends the `open` commands once. Each attempt has a pipeline of its own, since a failure breaks it.
+    async fn attempt_round(&self, encoded: &Encoded, open: Range<usize>, timeout: Timeout) -> Replies<S::Response> {
         let known = self.term_and_leader();
-        let (pipeline, mut outcomes) = self.pipeline();
-        let mut received = Vec::with_capacity(commands.len());
+        let (pipeline, _) = self.pipeline();
+        let (sink, mut answers) = mpsc::unbounded_channel();
+        let mut replies = Replies { responses: Vec::new(), rest: Vec::new() };
         let attempt = async {
-            let mut at = PipelineTicket::default();
-            for (kind, payload) in commands {
-                pipeline
-                    .untyped
-                    .submit(at, *kind, Ok(payload.clone()), until(timeout, Instant::now(), true), true)
-                    .await;
-                at.ticket += 1;
+            for run in encoded.runs.iter().filter_map(|run| run.within(&open)) {
+                let kind = encoded.kinds[run.first];
+                pipeline.untyped.submit_run(run, kind, &sink, until(timeout, Instant::now(), true), true).await;
             }
-            while received.len() < commands.len() {
-                outcomes.receive(&mut received, commands.len()).await;
+
+            let mut missing = open.len();
+            while missing > 0
+                && let Some(answer) = answers.recv().await
+            {
+                missing -= self.take_answer(answer, encoded, &open, &mut replies);
             }
             Ok(())
         };
         // The commands that a former leader has not answered keep their unknown outcome.
         let _ = self.unless_leader_is_replaced(known, attempt).await;
 
-        let mut replies: Vec<_> = commands.iter().map(|_| Err(UNANSWERED)).collect();
-        for (ticket, reply) in received {
-            replies[ticket as usize] = reply;
+        while let Ok(answer) = answers.try_recv() {
+            self.take_answer(answer, encoded, &open, &mut replies);
         }
+        replies.rest.resize_with(open.len() - replies.responses.len(), || Err(UNANSWERED));
         replies
+    }
+
+    /// Counts the outcomes of an answer, and puts them in their places. Returns their number.
+    fn take_answer(
+        &self,
+        answer: RunAnswer,
+        encoded: &Encoded,
+        open: &Range<usize>,
+        replies: &mut Replies<S::Response>,
+    ) -> usize {
+        let metrics = &self.context().proposal_metrics;
+        let kinds = encoded.kinds[answer.first..].iter().copied();
+        let nth = answer.first - open.start;
+        match answer.outcomes {
+            RunOutcomes::Applied(_, responses) => {
+                let responses: Vec<S::Response> = responses.into_typed();
+                metrics.finish_run_as(&answer.timer, kinds.zip(responses.iter().map(Ok)), S::response_kind);
+                replies.put_responses(nth, responses)
+            }
+            RunOutcomes::Each(outcomes) => {
+                let results = outcomes.iter().map(|outcome| outcome.as_ref().map(|(_, response)| response));
+                metrics.finish_run(&answer.timer, kinds.zip(results));
+                let typed = outcomes.into_iter().map(|outcome| outcome.map(|(_, response)| response.into_typed()));
+                replies.put(nth, typed)
+            }
+        }
+    }
+}
+
+impl<R> Replies<R> {
+    /// As [`put`](Self::put), for commands that all have a response.
+    fn put_responses(&mut self, nth: usize, mut responses: Vec<R>) -> usize {
+        let count = responses.len();
+        if nth != self.responses.len() || !self.rest.is_empty() {
+            return self.put(nth, responses.into_iter().map(Ok));
+        }
+        if nth == 0 {
+            self.responses = responses
+        } else {
+            self.responses.append(&mut responses)
+        }
+        count
+    }
+
+    /// Takes the replies from the `nth` command on, and returns their number.
+    fn put(&mut self, nth: usize, replies: impl ExactSizeIterator<Item = Result<R, ProposeError>>) -> usize {
+        let count = replies.len();
+        for (nth, reply) in (nth..).zip(replies) {
+            match (nth - self.responses.len(), reply) {
+                (0, Ok(response)) if self.rest.is_empty() => self.responses.push(response),
+                (place, reply) => {
+                    self.rest.resize_with(self.rest.len().max(place + 1), || Err(UNANSWERED));
+                    self.rest[place] = reply;
+                }
+            }
+        }
+        count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_find_their_places_in_any_order() {
+        let mut replies = Replies { responses: Vec::new(), rest: Vec::new() };
+        assert_eq!(replies.put_responses(0, vec![0, 1]), 2);
+        assert_eq!(replies.put(2, [Ok(2)].into_iter()), 1);
+        assert_eq!(replies.put(6, [Err(ProposeError::Overtaking)].into_iter()), 1);
+        assert_eq!(replies.put_responses(3, vec![3, 4]), 2);
+
+        assert_eq!(replies.responses, [0, 1, 2]);
+        assert_eq!(replies.rest, [Ok(3), Ok(4), Err(UNANSWERED), Err(ProposeError::Overtaking)]);
     }
 }

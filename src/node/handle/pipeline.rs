@@ -10,12 +10,15 @@ use super::{AnyNode, DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::node::DefaultStateMachine;
+use crate::node::proposal::command_run::{CommandRun, RunReply, RunSink};
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::open_runs::{Payload, PipelineCommand};
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
+use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::pipeline_reply::{self, IndexedOutcome, OutcomeReceiver, OutcomeSink};
 use crate::node::proposal::proposer::Proposer;
 use crate::state_machine::{CommandError, StateMachine};
+use crate::types::EntryKind;
 
 /// Payload bytes for each permit of `NodeContext::forward_permits`, so that the permits limit both number and bytes.
 const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
@@ -141,17 +144,59 @@ impl UntypedPipeline {
         options: ProposeOptions,
         awaits_local_apply: bool,
     ) {
-        if !options.forward || self.node.is_leader() {
-            return self.propose(at, kind, payload, options, None, awaits_local_apply);
-        }
+        let len = payload.as_ref().map_or(0, |payload| payload.len());
+        let (options, permit) =
+            if self.forwards(options) { self.await_room(1, len, options).await } else { (options, None) };
+        self.propose(at, kind, payload, options, permit, awaits_local_apply);
+    }
 
+    /// As [`submit`](Self::submit), for a whole run whose first command is of this kind. Its answers go to `sink`.
+    pub(crate) async fn submit_run(
+        &self,
+        run: CommandRun,
+        kind: usize,
+        sink: &RunSink,
+        options: ProposeOptions,
+        awaits_local_apply: bool,
+    ) {
+        let CommandRun { first, count, payload } = run;
+        let (options, permit) =
+            if self.forwards(options) { self.await_room(count, payload.len(), options).await } else { (options, None) };
+
+        let timer = self.node.context().time_proposal(kind);
+        let deadline = timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE));
+        let trace = timer.trace();
+        let reply = Reply::Run(RunReply { sink: sink.clone(), tickets: first..first + count, timer, permit });
+        let proposal = PendingProposal {
+            count,
+            proposer: self.proposer,
+            forward: options.forward,
+            awaits_local_apply,
+            position: Some(StreamPosition::next_run_of(&self.stream, count)),
+            trace,
+            ..PendingProposal::new(EntryKind::Command, payload, reply, deadline)
+        };
+        self.queue(proposal, None);
+    }
+
+    fn forwards(&self, options: ProposeOptions) -> bool {
+        options.forward && !self.node.is_leader()
+    }
+
+    /// Waits for room to forward `count` commands with `len` bytes in all. Returns the options with the time that is
+    /// left.
+    async fn await_room(
+        &self,
+        count: usize,
+        len: usize,
+        options: ProposeOptions,
+    ) -> (ProposeOptions, Option<OwnedSemaphorePermit>) {
         // A loop whose commands are all refused at once must let its task see their outcomes.
         tokio::task::coop::consume_budget().await;
-        let len = payload.as_ref().map_or(0, |payload| payload.len());
-        let needed = len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32;
+        let needed = len.div_ceil(FORWARD_GRAIN).clamp(count, MAX_FORWARDS_IN_FLIGHT) as u32;
         let permits = || Arc::clone(&self.node.context().forward_permits);
         if let Ok(permit) = permits().try_acquire_many_owned(needed) {
-            return self.propose(at, kind, payload, options, Some(permit), awaits_local_apply);
+            return (options, Some(permit));
         }
 
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
@@ -161,8 +206,7 @@ impl UntypedPipeline {
         let permit = tokio::time::timeout_at(end, permit).await.ok().and_then(Result::ok);
 
         let deadline = Some(end.saturating_duration_since(Instant::now()));
-        let options = ProposeOptions { deadline, ..options };
-        self.propose(at, kind, payload, options, permit, awaits_local_apply);
+        (ProposeOptions { deadline, ..options }, permit)
     }
 
     fn propose(
@@ -197,7 +241,10 @@ impl UntypedPipeline {
             return;
         }
 
-        let proposal = command.into_proposal();
+        self.queue(command.into_proposal(), invalid);
+    }
+
+    fn queue(&self, proposal: PendingProposal, invalid: Option<CommandError>) {
         if proposal.position.as_ref().is_some_and(StreamPosition::is_overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         } else if let Some(error) = invalid {

@@ -104,7 +104,7 @@ impl<S> RaftNode<S> {
                 if queues.proposed() >= context.options.budgets.queued {
                     return Err(Limit::Queue.reached());
                 }
-                queues.proposals.extend(proposal.take());
+                queues.proposals.extend(proposal.take().inspect(|run| queues.runs.note(run)));
                 Ok(())
             })
         });

@@ -37,7 +37,8 @@ const OUTCOMES: [&str; 12] = [
 ];
 
 /// The position of an outcome in [`OUTCOMES`].
-fn label<R>(result: Result<&R, &ProposeError>, kind: fn(&R) -> ResponseKind) -> usize {
+#[inline]
+fn label<R>(result: Result<&R, &ProposeError>, kind: impl Fn(&R) -> ResponseKind) -> usize {
     match result {
         Ok(response) => match guarded("response_kind", || kind(response)).unwrap_or(ResponseKind::Applied) {
             ResponseKind::Applied => 0,
@@ -122,8 +123,17 @@ impl ProposalMetrics {
         timer: &ProposalTimer,
         outcomes: impl Iterator<Item = (usize, Result<&'a AnyResponse, &'a ProposeError>)>,
     ) {
-        let mut series =
-            outcomes.map(|(command, result)| (command, label(result, self.machine.response_kind))).peekable();
+        self.finish_run_as(timer, outcomes, self.machine.response_kind);
+    }
+
+    /// As [`finish_run`](Self::finish_run), for responses that have the given `kind`.
+    pub(crate) fn finish_run_as<'a, R: 'a>(
+        &self,
+        timer: &ProposalTimer,
+        outcomes: impl Iterator<Item = (usize, Result<&'a R, &'a ProposeError>)>,
+        kind: impl Fn(&R) -> ResponseKind,
+    ) {
+        let mut series = outcomes.map(|(command, result)| (command, label(result, &kind))).peekable();
         while let Some((command, outcome)) = series.next() {
             let equal = std::iter::from_fn(|| series.next_if_eq(&(command, outcome))).count();
             self.record(timer, command, outcome, 1 + equal);

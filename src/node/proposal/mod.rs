@@ -1,5 +1,6 @@
 //! A proposal between its caller and its answer: its bytes, its order, and where it waits.
 
+pub(crate) mod command_run;
 pub(crate) mod envelope;
 pub(super) mod forwarded;
 pub(super) mod forwarded_change;

@@ -79,6 +79,11 @@ impl OpenRuns {
         self.joined
     }
 
+    /// Counts the further commands of a run that came whole.
+    pub(crate) fn note(&mut self, run: &PendingProposal) {
+        self.joined += run.count - 1;
+    }
+
     /// Adds a command to a run among `proposals`, if it can. That takes its permit.
     pub(crate) fn join(
         &mut self,

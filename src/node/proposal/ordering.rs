@@ -76,8 +76,13 @@ pub(crate) struct StreamPosition {
 impl StreamPosition {
     /// The next position of a stream.
     pub(crate) fn next_of(stream: &Arc<OrderedStream>) -> Self {
-        let position = stream.next();
-        Self { stream: Arc::clone(stream), position, count: 1 }
+        Self::next_run_of(stream, 1)
+    }
+
+    /// The next `count` positions of a stream.
+    pub(crate) fn next_run_of(stream: &Arc<OrderedStream>, count: usize) -> Self {
+        let count = count as u64;
+        Self { stream: Arc::clone(stream), position: stream.next.fetch_add(count, Ordering::Relaxed), count }
     }
 
     /// Takes the position behind its last one, if that is the stream's next.

@@ -6,7 +6,7 @@
 //! appended.
 //!
 //! A proposal is a [`run`] of commands, which share its bookkeeping but each get an entry and an outcome. Only
-//! pipelines make runs of more than one. A run is split where its commands fare differently.
+//! pipelines and batches make runs of more than one. A run is split where its commands fare differently.
 
 use std::collections::VecDeque;
 use std::num::NonZero;
@@ -16,6 +16,7 @@ use smallbox::space::S2;
 use smallbox::{SmallBox, smallbox};
 use tokio::sync::oneshot;
 
+use super::command_run::{RunOutcomes, RunReply};
 use super::ordering::StreamPosition;
 use super::peer_reply::{self, PeerAnswer};
 use super::pipeline_reply::PipelineReply;
@@ -65,6 +66,8 @@ pub(crate) enum Reply {
     System(oneshot::Sender<Result<LogIndex, ProposeError>>),
     /// The proposal is one of a pipeline.
     Pipeline(PipelineReply),
+    /// The proposal is a run of a batch.
+    Run(RunReply),
     /// Another node forwarded the proposal; the function encodes the response for it.
     Peer(ForwardReply, fn(&AnyResponse) -> Vec<u8>),
     /// No caller waits; this takes the response.
@@ -128,6 +131,7 @@ impl PendingProposal {
     pub(crate) fn split_to(&mut self, front: usize) -> Self {
         let reply = match &mut self.reply {
             Reply::Pipeline(reply) => Reply::Pipeline(reply.split_to(front)),
+            Reply::Run(reply) => Reply::Run(reply.split_to(front)),
             Reply::Peer(reply, encode) => Reply::Peer(reply.split_to(front), *encode),
             _ => unreachable!("other replies stand for one entry"),
         };
@@ -172,7 +176,11 @@ impl PendingProposal {
 
     /// Whether its pipeline has waited for room to forward it, so that no other limit applies.
     pub(crate) fn has_room(&self) -> bool {
-        matches!(&self.reply, Reply::Pipeline(reply) if reply.has_permit())
+        match &self.reply {
+            Reply::Pipeline(reply) => reply.has_permit(),
+            Reply::Run(reply) => reply.permit.is_some(),
+            _ => false,
+        }
     }
 
     /// Answers the caller. An error holds for all commands of a run.
@@ -210,6 +218,7 @@ impl PendingProposal {
             Reply::Indexed(caller) => drop(caller.send(indexed(next()))),
             Reply::System(caller) => drop(caller.send(next().1.map(|_| self.id.index))),
             Reply::Pipeline(mut pipeline) => pipeline.send(|| indexed(next())),
+            Reply::Run(mut run) => run.send_each(|| indexed(next())),
             Reply::Peer(peer, encode) => {
                 let encoded = |(id, outcome): (LogId, Outcome)| {
                     (id, outcome.map(|response| response.as_ref().map_or_else(Vec::new, encode)))
@@ -222,6 +231,15 @@ impl PendingProposal {
                 }
             }
         }
+    }
+
+    /// Answers a [`Reply::Run`] whose commands were all applied, with a `Vec` of their responses.
+    pub(crate) fn answer_run(self, responses: AnyResponse) {
+        let Reply::Run(mut run) = self.reply else { unreachable!("other replies take each outcome by itself") };
+        if let Some(position) = &self.position {
+            position.settle(true);
+        }
+        run.send(RunOutcomes::Applied(self.id.index, responses));
     }
 
     /// Answers that the outcome is unknown.

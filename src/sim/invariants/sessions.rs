@@ -41,7 +41,7 @@ pub(crate) fn session_effect(entry: &Entry) -> (SessionEffect, Option<u64>) {
 
 /// Few and short-lived, so that some are refused and some expire.
 pub(crate) const SESSION_LIMITS: SessionLimits =
-    SessionLimits { most: 3, window: 8, answer_bytes: 1 << 20, idle_us: 1_500_000 };
+    SessionLimits { most: 3, window: 8, wide_window: 8, answer_bytes: 1 << 20, table_bytes: 0, idle_us: 1_500_000 };
 
 /// Counts of events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -90,7 +90,7 @@ impl<S: StateMachine> Applier<S> {
         let changes = &mut self.changes;
         let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push_back((id, outcome));
+                self.outcomes.push(id, outcome);
             }
         });
 

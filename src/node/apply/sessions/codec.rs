@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Buf;
 use imbl::ordmap::DiffItem;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::{Client, Responses, SessionLimits, Sessions};
 use crate::state_machine::RecordChange;
@@ -20,6 +20,8 @@ use crate::types::{LogIndex, Micros};
 const VERSION: u8 = 1;
 const HEAD: u64 = 13;
 const CLIENT_HEAD: u64 = 28;
+/// Up to this many bytes of responses, a copy costs less than hashing in pieces. The hash is the same.
+const SHORT: usize = 1 << 10;
 /// The bit for [`Client::is_bound`] in the number of responses.
 const BOUND: u32 = 1 << 31;
 
@@ -128,17 +130,38 @@ impl Sessions {
 }
 
 impl Client {
+    #[inline]
     pub(super) fn encoded_len(&self) -> u64 {
         CLIENT_HEAD + self.responses.stored().len() as u64
     }
 
     pub(super) fn encode(&self, session: LogIndex, out: &mut Vec<u8>) {
+        self.encode_head(session, out);
+        out.extend_from_slice(self.responses.stored());
+    }
+
+    pub(super) fn hash(&self, session: LogIndex) -> u128 {
+        let stored = self.responses.stored();
+        let is_short = stored.len() <= SHORT;
+        let mut record = Vec::with_capacity(CLIENT_HEAD as usize + if is_short { stored.len() } else { 0 });
+        self.encode_head(session, &mut record);
+        if is_short {
+            record.extend_from_slice(stored);
+            return xxh3_128(&record);
+        }
+
+        let mut hasher = Xxh3Default::new();
+        hasher.update(&record);
+        hasher.update(stored);
+        hasher.digest128()
+    }
+
+    fn encode_head(&self, session: LogIndex, out: &mut Vec<u8>) {
         for word in [session, self.used_us, self.floor] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         let count = self.responses.count() as u32 | if self.is_bound { BOUND } else { 0 };
         out.extend_from_slice(&count.to_le_bytes());
-        out.extend_from_slice(self.responses.stored());
     }
 
     /// `None` if it is cut off.

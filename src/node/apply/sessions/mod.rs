@@ -5,25 +5,23 @@
 //! time. Idle sessions expire. Time without a leader does not count, since no client can reach its session then.
 
 pub(crate) use codec::SessionsError;
+pub(crate) use serving::{Serving, Verdict};
 
 mod codec;
 mod responses;
+mod serving;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 use imbl::{OrdMap, OrdSet};
-use xxhash_rust::xxh3::xxh3_128;
 
 use self::responses::Responses;
 use crate::config::limits;
 use crate::core::LEVEL_5;
-use crate::error::SessionRefusal;
-use crate::node::proposal::envelope::InSession;
 use crate::types::{LogIndex, Micros};
 
 /// Limits of the table. All nodes of a cluster need the same ones, since they decide what is applied.
@@ -33,8 +31,12 @@ pub(crate) struct SessionLimits {
     pub(crate) most: usize,
     /// How far sequence numbers may be above the floor.
     pub(crate) window: u64,
-    /// Bytes of responses that are kept for a session.
+    /// The same from feature level 5 on.
+    pub(crate) wide_window: u64,
+    /// Bytes of responses that are kept for each `window` of numbers, and at least for a session.
     pub(crate) answer_bytes: usize,
+    /// The size of the table from which a session gets only that least room.
+    pub(crate) table_bytes: u64,
     /// Idle time after which a session expires, in active time.
     pub(crate) idle_us: Micros,
 }
@@ -44,21 +46,12 @@ impl Default for SessionLimits {
         Self {
             most: limits::MAX_SESSIONS,
             window: limits::SESSION_WINDOW,
+            wide_window: limits::WIDE_SESSION_WINDOW,
             answer_bytes: limits::SESSION_ANSWER_BYTES,
+            table_bytes: limits::SESSION_TABLE_BYTES,
             idle_us: limits::SESSION_IDLE_US,
         }
     }
-}
-
-/// What to do with a command of a session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// Apply it and remember its response.
-    Apply,
-    /// The command was applied before, with this response if it was kept.
-    Repeat(Option<Bytes>),
-    /// Do not apply it.
-    Refuse(SessionRefusal),
 }
 
 /// What a table keeps up to date with each command, since its state machine needs it.
@@ -81,7 +74,7 @@ pub(crate) struct Sessions {
     open: OrdMap<LogIndex, Open>,
     /// The sessions ordered by [`Open::noted_us`].
     quiet: OrdSet<(Micros, LogIndex)>,
-    /// The session that was used last. A record has up to 19 KiB and commands come in runs, so it is hashed only
+    /// The session that was used last. A record may be long and commands come in runs, so it is hashed only
     /// when another session is used, or for a digest.
     current: Option<LogIndex>,
     /// The sum of the hashes of all other records, modulo 2^128.
@@ -105,6 +98,8 @@ pub(crate) struct SessionSummary {
     pub(crate) newest_unbound: LogIndex,
     /// Whether every further session will be bound.
     pub(crate) binds: bool,
+    /// Whether sessions have the wide window, and the table has room for its responses.
+    pub(crate) takes_long_rounds: bool,
 }
 
 /// A session, and what is derived from it.
@@ -153,7 +148,12 @@ impl Sessions {
 
     /// The summary of the table in a cluster at this feature level.
     pub(crate) fn summary(&self, level: u32) -> SessionSummary {
-        SessionSummary { open: self.len(), newest_unbound: self.newest_unbound, binds: level >= LEVEL_5 }
+        SessionSummary {
+            open: self.len(),
+            newest_unbound: self.newest_unbound,
+            binds: level >= LEVEL_5,
+            takes_long_rounds: level >= LEVEL_5 && self.bytes < self.limits.table_bytes / 2,
+        }
     }
 
     /// 0 without sessions, so that the digest is then that of the state machine.
@@ -211,64 +211,58 @@ impl Sessions {
     pub(crate) fn keep(&mut self, session: LogIndex, time_us: Micros) -> bool {
         self.expire(time_us);
         let active = self.active(time_us);
-        let kept = self.change(session, Upkeep::Clones, |client| client.used_us = active);
-        kept.is_some()
+        self.change(session, Upkeep::Clones, |client| client.map(|client| client.used_us = active).is_some())
     }
 
-    /// Decides about a command, which counts as a use of the session in any case. If it is to take effect, calls
-    /// `apply` and keeps the response that this returns.
-    ///
-    /// # Errors
-    /// That of `apply`.
+    /// Lets `work` decide about commands of one session and one log time, which count as a use of it in any case. The
+    /// table afterwards is the same however such commands are divided among calls.
     #[inline]
-    pub(crate) fn apply<E>(
+    pub(crate) fn serve<T>(
         &mut self,
         time_us: Micros,
-        at: InSession,
+        session: LogIndex,
+        level: u32,
         upkeep: Upkeep,
-        apply: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
-    ) -> Result<Verdict, E> {
+        work: impl FnOnce(&mut Serving<'_>) -> T,
+    ) -> T {
         self.expire(time_us);
-        let active = self.active(time_us);
-        let limits = self.limits;
-        let verdict = self.change(at.session, upkeep, |client| {
-            client.used_us = active;
-            let verdict = client.check(at, limits.window);
-            if verdict == Verdict::Apply {
-                // The response is kept only if there is room.
-                let kept = client.responses.kept_bytes();
-                let answer = apply()?.filter(|response| kept + response.len() <= limits.answer_bytes);
-                client.responses.insert(at.seq, answer.as_deref());
+        let (active, limits, table_bytes) = (self.active(time_us), self.limits, self.bytes);
+        self.change(session, upkeep, |mut client| {
+            if let Some(client) = &mut client {
+                client.used_us = active;
             }
-            Ok(verdict)
-        });
-        verdict.unwrap_or(Ok(Verdict::Refuse(SessionRefusal::Expired)))
+            work(&mut Serving::new(client, &limits, level, table_bytes))
+        })
     }
 
-    /// Changes a session; `None` if it does not exist.
+    /// Changes a session, which is `None` if it does not exist.
     #[inline]
-    fn change<T>(&mut self, session: LogIndex, upkeep: Upkeep, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
+    fn change<T>(&mut self, session: LogIndex, upkeep: Upkeep, change: impl FnOnce(Option<&mut Client>) -> T) -> T {
         if let Some(last) = self.current.take_if(|last| *last != session) {
             self.add_hash(last);
         }
 
         let record = match self.changed.entry(session) {
-            Entry::Occupied(record) => record.into_mut(),
-            Entry::Vacant(_) if upkeep == Upkeep::Clones => &mut self.open.get_mut(&session)?.record,
-            Entry::Vacant(vacant) => vacant.insert(std::mem::take(&mut self.open.get_mut(&session)?.record)),
+            Entry::Occupied(record) => Some(record.into_mut()),
+            Entry::Vacant(vacant) => self.open.get_mut(&session).map(|open| match upkeep {
+                Upkeep::Clones => &mut open.record,
+                _ => vacant.insert(std::mem::take(&mut open.record)),
+            }),
         };
-        if upkeep == Upkeep::Records {
-            self.has_stale_hashes = true;
-        } else {
-            self.current = Some(session);
-            self.records = self.records.wrapping_sub(std::mem::take(&mut record.hash));
-        }
+        let mut client = record.map(|record| {
+            if upkeep == Upkeep::Records {
+                self.has_stale_hashes = true;
+            } else {
+                self.current = Some(session);
+                self.records = self.records.wrapping_sub(std::mem::take(&mut record.hash));
+            }
+            Arc::make_mut(&mut record.client)
+        });
 
-        let client = Arc::make_mut(&mut record.client);
-        self.bytes -= client.encoded_len();
-        let result = change(client);
-        self.bytes += client.encoded_len();
-        Some(result)
+        let before = client.as_deref().map_or(0, Client::encoded_len);
+        let result = change(client.as_deref_mut());
+        self.bytes = self.bytes - before + client.as_deref().map_or(0, Client::encoded_len);
+        result
     }
 
     /// Adds the hash of the session that was [`current`](Self::current) to the sum.
@@ -325,26 +319,5 @@ impl Sessions {
         self.records = self.records.wrapping_add(record.hash);
         self.bytes += record.client.encoded_len();
         self.open.insert(session, Open { record, noted_us });
-    }
-}
-
-impl Client {
-    /// Raises the floor, and decides about a command.
-    fn check(&mut self, at: InSession, window: u64) -> Verdict {
-        self.floor = self.floor.max(at.floor);
-        let floor = self.floor;
-        self.responses.remove_below(floor);
-        match self.responses.get(at.seq) {
-            Some((_, answer)) => Verdict::Repeat(answer.map(Bytes::copy_from_slice)),
-            None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
-            None if at.seq - floor >= window => Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window }),
-            None => Verdict::Apply,
-        }
-    }
-
-    fn hash(&self, session: LogIndex) -> u128 {
-        let mut record = Vec::with_capacity(self.encoded_len() as usize);
-        self.encode(session, &mut record);
-        xxh3_128(&record)
     }
 }

@@ -3,24 +3,36 @@
 //! The responses lie in one buffer as [they are stored](super::codec), so a response has no allocation of its own and a
 //! copy of the session is one. Only a command that is repeated or overtaken searches them.
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BytesMut};
 
 /// Bytes of a command's number and its response's length.
 const HEAD: usize = 12;
 const NOT_KEPT: u32 = u32::MAX;
+/// A larger buffer is freed once a long round is over.
+const KEPT_CAPACITY: usize = 32 << 10;
 
 /// A command's number, and its response if that was kept.
 type Response<'a> = (u64, Option<&'a [u8]>);
 
 /// Stores the responses of one session by sequence number.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
     /// Ordered by number.
     stored: BytesMut,
     count: usize,
     /// No number is higher.
     highest: u64,
+    /// The number of the last search, and where it has ended. Repeats come in order, so the next one goes on there.
+    searched: (u64, usize),
 }
+
+impl PartialEq for Responses {
+    fn eq(&self, other: &Self) -> bool {
+        self.stored == other.stored
+    }
+}
+
+impl Eq for Responses {}
 
 impl Responses {
     /// Takes `count` responses from the front of `rest`; `None` if they are cut off.
@@ -30,9 +42,10 @@ impl Responses {
         for _ in 0..count {
             highest = take(rest)?.0;
         }
-        Some(Self { stored: all[..all.len() - rest.len()].into(), count: count as usize, highest })
+        Some(Self { stored: all[..all.len() - rest.len()].into(), count: count as usize, highest, searched: (0, 0) })
     }
 
+    #[inline]
     pub(super) fn stored(&self) -> &[u8] {
         &self.stored
     }
@@ -42,51 +55,72 @@ impl Responses {
     }
 
     /// Bytes of the responses themselves.
+    #[inline]
     pub(super) fn kept_bytes(&self) -> usize {
         self.stored.len() - HEAD * self.count
     }
 
-    pub(super) fn get(&self, seq: u64) -> Option<Response<'_>> {
-        take(&mut self.at_or_above(seq).0).filter(|(found, _)| *found == seq)
+    #[inline]
+    pub(super) fn get(&mut self, seq: u64) -> Option<Response<'_>> {
+        if seq > self.highest {
+            return None;
+        }
+        let position = self.search(seq);
+        take(&mut &self.stored[position..]).filter(|(found, _)| *found == seq)
     }
 
     /// Adds the response of a command that has none yet.
+    #[inline]
     pub(super) fn insert(&mut self, seq: u64, response: Option<&[u8]>) {
-        let later = self.at_or_above(seq).0.len();
-        let position = self.stored.len() - later;
-        let len = response.map_or(NOT_KEPT, |response| response.len() as u32);
-        self.stored.put_u64_le(seq);
-        self.stored.put_u32_le(len);
-        self.stored.put_slice(response.unwrap_or_default());
-        self.stored[position..].rotate_left(later);
+        let end = self.stored.len();
+        let position = if seq > self.highest { end } else { self.search(seq) };
+
+        let mut head = [0; HEAD];
+        head[..8].copy_from_slice(&seq.to_le_bytes());
+        head[8..].copy_from_slice(&response.map_or(NOT_KEPT, |response| response.len() as u32).to_le_bytes());
+        self.stored.extend_from_slice(&head);
+        self.stored.extend_from_slice(response.unwrap_or_default());
+        if position < end {
+            self.stored[position..].rotate_left(end - position);
+        }
         self.count += 1;
         self.highest = self.highest.max(seq);
     }
 
     pub(super) fn remove_below(&mut self, floor: u64) {
-        let (kept, count) = self.at_or_above(floor);
-        if count == 0 {
-            // The next response then takes the same place, which is likely to be in a cache.
-            self.stored.clear();
-        } else {
-            self.stored.advance(self.stored.len() - kept.len());
+        self.searched = (0, 0);
+        if floor <= self.highest {
+            let (position, passed) = self.walk(0, floor);
+            self.stored.advance(position);
+            self.count -= passed;
+            return;
         }
-        self.count = count;
+
+        if self.stored.capacity() > KEPT_CAPACITY.max(4 * self.stored.len()) {
+            self.stored = BytesMut::new();
+        }
+        // The next response then takes the same place, which is likely to be in a cache.
+        self.stored.clear();
+        self.count = 0;
     }
 
-    /// The bytes and the count of the responses from number `seq` on.
-    fn at_or_above(&self, seq: u64) -> (&[u8], usize) {
-        if seq > self.highest {
-            return (&[], 0);
-        }
-        let mut from = self.stored();
-        let mut count = self.count;
-        let mut rest = from;
+    /// Where the responses from number `seq` on begin.
+    fn search(&mut self, seq: u64) -> usize {
+        let (earlier, position) = self.searched;
+        let (position, _) = self.walk(if earlier <= seq { position } else { 0 }, seq);
+        self.searched = (seq, position);
+        position
+    }
+
+    /// Passes the responses below number `seq` from `position` on. Returns the position behind them, and their count.
+    fn walk(&self, mut position: usize, seq: u64) -> (usize, usize) {
+        let mut rest = &self.stored[position..];
+        let mut passed = 0;
         while take(&mut rest).is_some_and(|(found, _)| found < seq) {
-            from = rest;
-            count -= 1;
+            position = self.stored.len() - rest.len();
+            passed += 1;
         }
-        (from, count)
+        (position, passed)
     }
 }
 

@@ -1,8 +1,13 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 
-use super::*;
+use bytes::Bytes;
 
-const LIMITS: SessionLimits = SessionLimits { most: 3, window: 4, answer_bytes: 10, idle_us: 100 };
+use super::*;
+use crate::error::SessionRefusal;
+use crate::node::proposal::envelope::InSession;
+
+const LIMITS: SessionLimits =
+    SessionLimits { most: 3, window: 4, wide_window: 16, answer_bytes: 10, table_bytes: 400, idle_us: 100 };
 const LEVEL_3: u32 = 3;
 
 fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
@@ -14,7 +19,9 @@ fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static s
     let others = [Upkeep::Records, Upkeep::Digest].map(|upkeep| (table.clone(), upkeep));
     let verdict = apply(table, time_us, at, Some(answer.as_bytes()));
     for (mut other, upkeep) in others {
-        let same = other.apply(time_us, at, upkeep, || Ok::<_, ()>(Some(answer.into())));
+        let same = other.serve(time_us, at.session, LEVEL_3, upkeep, |session| {
+            session.apply(at, || Ok::<_, ()>(Some(answer.into())))
+        });
         assert_eq!(same.as_ref(), Ok(&verdict));
         assert_eq!(other.digest(), table.digest());
         assert_eq!(other.encode(), table.encode());
@@ -24,7 +31,10 @@ fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static s
 }
 
 fn apply(table: &mut Sessions, time_us: Micros, at: InSession, answer: Option<&[u8]>) -> Verdict {
-    table.apply(time_us, at, Upkeep::Clones, || Ok::<_, ()>(answer.map(Vec::from))).expect("it is applied")
+    let respond = || Ok::<_, ()>(answer.map(Vec::from));
+    table
+        .serve(time_us, at.session, LEVEL_3, Upkeep::Clones, |session| session.apply(at, respond))
+        .expect("it is applied")
 }
 
 fn repeat(answer: &'static str) -> Verdict {
@@ -182,12 +192,14 @@ fn a_table_is_the_same_with_each_upkeep() {
         let (step, floor, time_us) = (random.below(8), 1 + random.below(seq), index * 20);
         let results = tables.each_mut().map(|(table, upkeep)| {
             let answer = || Ok::<_, ()>(Some(vec![index as u8; seq as usize]));
-            let done = match step {
-                0..=2 => Ok(table.open(index, time_us, LEVEL_3)),
-                3 => Ok(table.keep(session, time_us)),
-                4 => Ok(table.close(session, time_us)),
-                _ => Err(table.apply(time_us, at(session, seq, floor), *upkeep, answer)),
-            };
+            let done =
+                match step {
+                    0..=2 => Ok(table.open(index, time_us, LEVEL_3)),
+                    3 => Ok(table.keep(session, time_us)),
+                    4 => Ok(table.close(session, time_us)),
+                    _ => Err(table
+                        .serve(time_us, session, LEVEL_3, *upkeep, |open| open.apply(at(session, seq, floor), answer))),
+                };
             (done, table.encode(), table.encoded_len(), table.digest())
         });
         assert_eq!(results[0], results[1], "{index}");
@@ -344,4 +356,66 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
     }
 
     assert!(overtaken > 500, "{overtaken}");
+}
+
+/// Sends the commands `numbers` of session 5 with floor 1, `at_once` in each call. Each is answered with two bytes.
+fn send_run(table: &mut Sessions, level: u32, numbers: &[u64], at_once: usize) -> Vec<Verdict> {
+    let mut verdicts = Vec::new();
+    for part in numbers.chunks(at_once) {
+        table.serve(20, 5, level, Upkeep::Digest, |session| {
+            let apply = |seq: &u64| session.apply(at(5, *seq, 1), || Ok::<_, ()>(Some(vec![*seq as u8; 2])));
+            verdicts.extend(part.iter().map(apply).map(|verdict| verdict.expect("it is applied")));
+        });
+    }
+    verdicts
+}
+
+#[test]
+fn the_window_and_the_room_for_responses_widen_with_level_5() {
+    let numbers = Vec::from_iter(1..=17);
+    for (level, window) in [(LEVEL_3, 4), (LEVEL_5, 16)] {
+        let mut table = Sessions::new(LIMITS);
+        table.open(5, 10, LEVEL_3);
+        let first = send_run(&mut table, level, &numbers, 17);
+        let again = send_run(&mut table, level, &numbers, 17);
+
+        let ahead = Verdict::Refuse(SessionRefusal::TooFarAhead { floor: 1, window });
+        for (seq, verdicts) in (1..).zip(first.into_iter().zip(again)) {
+            let applied = (Verdict::Apply, Verdict::Repeat(Some(vec![seq as u8; 2].into())));
+            assert_eq!(verdicts, if seq <= window { applied } else { (ahead.clone(), ahead.clone()) });
+        }
+    }
+}
+
+#[test]
+fn a_full_table_drops_the_same_responses_however_a_run_is_cut() {
+    // With a gap that is filled later, repeats in both directions, and a number beyond the window.
+    let numbers = Vec::from_iter((1..=16).filter(|seq| *seq != 3).chain([3, 17]).chain(1..=16).chain((1..=16).rev()));
+    let outcome = |at_once| {
+        let mut table = Sessions::new(SessionLimits { table_bytes: 200, ..LIMITS });
+        table.open(5, 10, LEVEL_5);
+        table.open(6, 10, LEVEL_5);
+        assert!(table.summary(LEVEL_5).takes_long_rounds && !table.summary(LEVEL_3).takes_long_rounds);
+        let verdicts = send_run(&mut table, LEVEL_5, &numbers, at_once);
+        assert!(!table.summary(LEVEL_5).takes_long_rounds);
+        (verdicts, table.encode(), table.digest())
+    };
+
+    let whole = outcome(numbers.len());
+    let is_kept = |verdict: &Verdict| matches!(verdict, Verdict::Repeat(Some(_)));
+    let kept = numbers.iter().zip(&whole.0).skip(17).take(16).filter(|(_, verdict)| is_kept(verdict));
+    assert_eq!(Vec::from_iter(kept.map(|(seq, _)| *seq)), [1, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
+    assert!(whole.0[17..].iter().all(|verdict| matches!(verdict, Verdict::Repeat(_))));
+    assert!((1..numbers.len()).all(|at_once| outcome(at_once) == whole));
+}
+
+#[test]
+fn a_long_record_has_the_hash_of_its_bytes() {
+    let mut client = Client::default();
+    for seq in 1..200 {
+        client.responses.insert(seq, Some(b"response"));
+        let mut record = Vec::new();
+        client.encode(5, &mut record);
+        assert_eq!(client.hash(5), xxhash_rust::xxh3::xxh3_128(&record));
+    }
 }

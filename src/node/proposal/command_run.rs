@@ -1,0 +1,170 @@
+//! The runs of a batch, which are built where their commands are encoded, and are answered as a whole.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::open_runs::Payload;
+use super::{UNANSWERED, trace};
+use crate::error::ProposeError;
+use crate::node::metrics::proposals::ProposalTimer;
+use crate::node::untyped::response::AnyResponse;
+use crate::types::LogIndex;
+use crate::types::run::{self, Packer};
+
+/// The payloads of consecutive commands, as a [`run`].
+#[derive(Clone, Debug)]
+pub(crate) struct CommandRun {
+    /// The ticket of the first command. Each further one has the next.
+    pub(crate) first: usize,
+    pub(crate) count: usize,
+    pub(crate) payload: Bytes,
+}
+
+impl CommandRun {
+    /// Those of its commands that have these tickets, if there are any.
+    pub(crate) fn within(&self, tickets: &Range<usize>) -> Option<Self> {
+        let end = self.first + self.count;
+        let first = self.first.max(tickets.start);
+        let count = end.min(tickets.end).checked_sub(first).filter(|count| *count > 0)?;
+
+        let mut rest = self.payload.clone();
+        if first > self.first {
+            run::split_to(&mut rest, self.count, first - self.first);
+        }
+        Some(Self { first, count, payload: run::split_to(&mut rest, end - first, count) })
+    }
+}
+
+/// Packs commands into runs. Their tickets count from 0.
+pub(crate) struct RunBuilder {
+    runs: Vec<CommandRun>,
+    open: Packer,
+    count: usize,
+    expected: usize,
+    /// A traced command has spans of its own, and so a run of its own.
+    joins: bool,
+}
+
+impl RunBuilder {
+    /// A builder for about this many commands.
+    pub(crate) fn new(expected: usize) -> Self {
+        Self { runs: Vec::new(), open: Packer::default(), count: 0, expected, joins: !trace::is_enabled() }
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, payload: impl Payload) {
+        if !self.open.has_room(&payload) {
+            self.close();
+        }
+
+        if self.joins && run::is_short(&payload) {
+            if self.open.count() == 0 {
+                self.open.reserve(self.expected.saturating_sub(self.count), payload.len());
+            }
+            self.open.push(&payload);
+        } else {
+            self.runs.push(CommandRun { first: self.count, count: 1, payload: payload.into() });
+        }
+        self.count += 1;
+    }
+
+    fn close(&mut self) {
+        let open = std::mem::take(&mut self.open);
+        let count = open.count();
+        if count > 0 {
+            self.runs.push(CommandRun { first: self.count - count, count, payload: open.finish() });
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<CommandRun> {
+        self.close();
+        self.runs
+    }
+}
+
+/// The answer to a run, or to a part of one. Parts may arrive in any order.
+pub(crate) struct RunAnswer {
+    /// The ticket of its first command.
+    pub(crate) first: usize,
+    /// The receiver counts the outcomes for the metrics, since it knows their types.
+    pub(crate) timer: ProposalTimer,
+    pub(crate) outcomes: RunOutcomes,
+}
+
+/// The outcomes of consecutive commands.
+pub(crate) enum RunOutcomes {
+    /// All were applied, in the entries from this index on. It holds a `Vec` of the state machine's responses.
+    Applied(LogIndex, AnyResponse),
+    Each(Vec<Result<(LogIndex, AnyResponse), ProposeError>>),
+}
+
+/// Where the answers to runs go.
+pub(crate) type RunSink = mpsc::UnboundedSender<RunAnswer>;
+
+/// Delivers the outcomes of a run. If dropped first, it reports them as unknown.
+pub(crate) struct RunReply {
+    pub(crate) sink: RunSink,
+    pub(crate) tickets: Range<usize>,
+    pub(crate) timer: ProposalTimer,
+    /// Held while the commands may be on their way to the leader.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
+}
+
+impl RunReply {
+    /// Removes the first `front` commands, and returns the reply to them with their share of the permits.
+    pub(crate) fn split_to(&mut self, front: usize) -> Self {
+        let count = self.tickets.len();
+        self.tickets.start += front;
+        Self {
+            sink: self.sink.clone(),
+            tickets: self.tickets.start - front..self.tickets.start,
+            timer: self.timer.untraced(),
+            permit: self.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() * front / count)),
+        }
+    }
+
+    /// Sends the outcome of each command, which `next` returns in their order.
+    pub(crate) fn send_each(&mut self, next: impl FnMut() -> Result<(LogIndex, AnyResponse), ProposeError>) {
+        self.send(RunOutcomes::Each(std::iter::repeat_with(next).take(self.tickets.len()).collect()));
+    }
+
+    pub(crate) fn send(&mut self, outcomes: RunOutcomes) {
+        let first = std::mem::take(&mut self.tickets).start;
+        self.permit = None;
+        // The receiver may be gone.
+        let _ = self.sink.send(RunAnswer { first, timer: std::mem::take(&mut self.timer), outcomes });
+    }
+}
+
+impl Drop for RunReply {
+    fn drop(&mut self) {
+        if !self.tickets.is_empty() {
+            self.send_each(|| Err(UNANSWERED));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_range_of_tickets_has_its_own_commands() {
+        // The long one travels alone.
+        let commands = [1, 0, 3, 3000, 2, 5].map(|len| Bytes::from(vec![len as u8; len]));
+        let mut builder = RunBuilder { joins: true, ..RunBuilder::new(commands.len()) };
+        commands.iter().for_each(|command| builder.push(command.clone()));
+        let runs = builder.finish();
+        assert_eq!(Vec::from_iter(runs.iter().map(|run| (run.first, run.count))), [(0, 3), (3, 1), (4, 2)]);
+
+        for start in 0..commands.len() {
+            for end in start..=commands.len() {
+                let parts = Vec::from_iter(runs.iter().filter_map(|run| run.within(&(start..end))));
+                let found = parts.iter().flat_map(|part| (part.first..).zip(run::items(&part.payload, part.count)));
+                assert!(found.eq((start..end).map(|ticket| (ticket, &commands[ticket][..]))), "{start}..{end}");
+            }
+        }
+    }
+}
