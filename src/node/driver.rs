@@ -370,7 +370,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.reads.refuse(&ReadError::Stopped);
         self.transfer.fail(TransferError::Stopped);
         self.membership.fail_change(ChangeError::Stopped);
-        for proposal in self.proposals.queued {
+        for proposal in self.proposals.queued.take_all() {
             proposal.answer(Err(ProposeError::ShuttingDown));
         }
         self.context.pending.abandon_after(self.applying.dispatched);

@@ -5,6 +5,7 @@ pub(super) mod decoding;
 mod forwarding;
 mod ordering_labels;
 mod passing;
+mod queue;
 mod traces;
 
 use std::collections::VecDeque;
@@ -26,20 +27,16 @@ use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
 use ordering_labels::Labels;
+use queue::Queue;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
 pub(super) struct Proposals {
     /// Proposals that were decoded in this turn. They come before this node's new ones.
     decoded: Vec<PendingProposal>,
-    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer. Each
-    /// has one entry, since the rules of overload decide command by command.
-    pub(super) queued: VecDeque<PendingProposal>,
+    pub(super) queued: Queue,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
-    queue_limit: usize,
-    /// A large command does not join a queue that has this many bytes.
-    queue_bytes_limit: usize,
     /// The longest queue of proposals since the metrics were updated.
     pub(super) most_queued: usize,
     pub(super) admission: Admission,
@@ -66,10 +63,8 @@ impl Proposals {
     pub(super) fn new(budgets: &Budgets) -> Self {
         Self {
             decoded: Vec::new(),
-            queued: VecDeque::new(),
+            queued: Queue::new(budgets),
             queued_deadline: Micros::MAX,
-            queue_limit: budgets.queued,
-            queue_bytes_limit: budgets.uncommitted_bytes,
             most_queued: 0,
             admission: Admission::default(),
             decoding: Decoding::new(),
@@ -88,8 +83,6 @@ impl Proposals {
             decoded,
             queued,
             queued_deadline: _,
-            queue_limit: _,
-            queue_bytes_limit: _,
             most_queued: _,
             admission: _,
             decoding,
@@ -112,33 +105,13 @@ impl Proposals {
         ]
     }
 
-    /// How many of the first `most` queued proposals fit into `room` bytes.
-    pub(super) fn fitting(&self, most: usize, mut room: usize) -> usize {
-        let fits = self.queued.iter().take(most).take_while(|proposal| {
-            let left = room.checked_sub(proposal.frame_len());
-            room = left.unwrap_or(0);
-            left.is_some()
-        });
-        fits.count()
-    }
-
     fn queue_all(&mut self, proposals: &mut Vec<PendingProposal>) {
-        for proposal in proposals.drain(..).flat_map(PendingProposal::singles) {
-            self.queue(proposal);
-        }
-    }
-
-    fn queued_bytes(&self) -> usize {
-        self.queued.iter().map(PendingProposal::frame_len).sum()
+        proposals.drain(..).for_each(|proposal| self.queue(proposal));
     }
 
     fn queue(&mut self, proposal: PendingProposal) {
-        let exceeds_bytes = is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit;
-        if exceeds_bytes || self.queued.len() >= self.queue_limit {
-            return proposal.answer(Err(Limit::Queue.reached()));
-        }
         self.queued_deadline = self.queued_deadline.min(proposal.deadline);
-        self.queued.push_back(proposal);
+        self.queued.push(proposal);
     }
 
     /// Refuses queued proposals whose deadline is over.
@@ -147,7 +120,7 @@ impl Proposals {
             return;
         }
         self.queued_deadline = self.decoding.refuse_until(now, &ProposeError::Deadline);
-        for proposal in std::mem::take(&mut self.queued) {
+        for proposal in self.queued.take_all() {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
@@ -263,7 +236,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let unapplied = self.core.last().index.saturating_sub(applied);
         if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
-            && self.proposals.admission.admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
+            && self.proposals.admission.admitted(now.mono, unapplied, proposals.iter()) == entries_of(proposals)
         {
             self.append(now, proposals);
             return false;
@@ -273,8 +246,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.proposals.queue_all(proposals);
         self.proposals.admission.check_late(now.mono, unapplied, &mut self.proposals.queued);
         let admitted = self.proposals.admission.admitted(now.mono, unapplied, self.proposals.queued.iter());
-        let fitting = self.proposals.fitting(admitted + 1, self.room());
-        proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
+        let fitting = self.proposals.queued.fitting(admitted + 1, self.room());
+        self.proposals.queued.take_front(admitted.min(fitting), proposals);
         self.append(now, proposals);
         if fitting <= admitted {
             self.shed_proposals();
@@ -288,7 +261,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return self.proposals.queue_all(proposals);
         }
 
-        let queued = std::mem::take(&mut self.proposals.queued).into_iter();
+        let queued = self.proposals.queued.take_all().into_iter();
         self.forward_or_reject(now, queued.chain(proposals.drain(..)));
     }
 
@@ -314,7 +287,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let limit = self.context.options.budgets.uncommitted_bytes;
         let budget = match self.proposals.uncommitted_bytes {
             // A command above the whole budget would otherwise never be appended.
-            0 => limit.max(self.proposals.queued.front().map_or(0, PendingProposal::frame_len)),
+            0 => limit.max(self.proposals.queued.first_bytes()),
             used => limit.saturating_sub(used),
         };
         self.log.ready_bytes().min(budget)
@@ -334,12 +307,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;
-        let each = queued.front().map_or(0, PendingProposal::frame_len);
-        let exceed_budget = if queued.front().is_some_and(|first| is_large(&first.payload)) {
+        let exceed_budget = if queued.payloads().next().is_some_and(is_large) {
             // A large command says nothing about those behind it, and `queue` admits only a few of its kind.
-            self.proposals.queued_bytes() > 2 * limit
+            queued.bytes() > 2 * limit
         } else {
-            each.saturating_mul(queued.len()) > limit.saturating_sub(used)
+            queued.first_bytes().saturating_mul(queued.len()) > limit.saturating_sub(used)
         };
 
         let limit = match (self.log.disk_full(), self.health.disk.stalls()) {
@@ -352,7 +324,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             _ => return,
         };
 
-        for proposal in self.proposals.queued.drain(..) {
+        for proposal in self.proposals.queued.take_all() {
             proposal.answer(Err(limit.reached()));
         }
     }

@@ -5,10 +5,10 @@
 //! the latest measurement, which costs little if that is wrong, and refuses only once the state machine has been slow
 //! for a while.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::passing::{Forecast, Passing};
+use super::queue::Queue;
 use crate::config::Budgets;
 use crate::node::apply::apply_time::Work;
 use crate::node::proposal::pending::PendingProposal;
@@ -85,25 +85,29 @@ impl Admission {
         }
     }
 
-    /// How many of `proposals` may be appended, in their order, behind `unapplied` entries.
+    /// How many entries of `proposals` may be appended, in their order, behind `unapplied` others.
     pub(super) fn admitted<'a>(
         &self,
         now: Micros,
         unapplied: u64,
-        proposals: impl ExactSizeIterator<Item = &'a PendingProposal>,
+        proposals: impl Iterator<Item = &'a PendingProposal>,
     ) -> usize {
         let Some(cost) = self.cost else {
-            return proposals.len();
+            return proposals.map(|proposal| proposal.count).sum();
         };
         let window = FIRST_WINDOW + GROWTH * (self.recent[0] + self.recent[1]);
         let mut entries = unapplied;
-        let passes = |proposal: &&PendingProposal| {
-            entries += proposal.count as u64;
+        for proposal in proposals {
             let time = HORIZON.min(proposal.time_to_apply(now));
-            let in_time = entries as f64 * cost <= time as f64;
-            (entries <= window && in_time) || entries == 1 || proposal.is_internal()
-        };
-        proposals.take_while(passes).count()
+            let in_time = if cost > 0.0 { (time as f64 / cost) as u64 } else { u64::MAX };
+            let most = if proposal.is_internal() { u64::MAX } else { window.min(in_time).max(1) };
+            let end = entries + proposal.count as u64;
+            entries = most.clamp(entries, end);
+            if entries < end {
+                break;
+            }
+        }
+        (entries - unapplied) as usize
     }
 
     /// The commands that may wait for one sync that `took` this long,
@@ -127,13 +131,20 @@ impl Admission {
     }
 
     /// Lets the queued commands that would be applied too late pass others, or refuses them.
-    pub(super) fn check_late(&mut self, now: Micros, unapplied: u64, queued: &mut VecDeque<PendingProposal>) {
+    pub(super) fn check_late(&mut self, now: Micros, unapplied: u64, queued: &mut Queue) {
         let Some(hold) = self.hold.as_mut().filter(|hold| hold.next_check <= now) else {
             return;
         };
         hold.next_check = now + CHECK_INTERVAL;
         let forecast = Forecast { now, unapplied, cost: hold.costs[0].min(hold.costs[1]) };
-        hold.passing.check(forecast, queued);
+        let may_be_late = forecast.may_be_late(queued.len(), queued.iter());
+        queued.change(|proposals| {
+            // Each command of a run may then have another fate.
+            if may_be_late {
+                *proposals = proposals.drain(..).flat_map(PendingProposal::singles).collect();
+            }
+            hold.passing.check(forecast, proposals);
+        });
     }
 }
 

@@ -4,10 +4,12 @@
 //! commands, and only early in a turn. Another thread decodes the rest, and the proposals keep their order meanwhile.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::{Arc, Mutex, Weak, mpsc};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use crate::concurrency::lock;
 use crate::error::ProposeError;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
@@ -24,6 +26,8 @@ use crate::wal::Medium;
 const SMALL: usize = 32 << 10;
 /// How long after the start of a turn it still does so.
 const EARLY: Micros = 5_000;
+/// After this long, the decoded part of a run goes on without the rest.
+const PART: Duration = Duration::from_millis(1);
 
 /// The version that a command needs, or why it is invalid.
 type Verdict = Result<u16, CommandError>;
@@ -33,7 +37,28 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 
 struct Job {
     payload: Bytes,
-    verdict: OnceLock<Verdict>,
+    count: usize,
+    /// Those of the next commands that the driver has not taken yet.
+    verdicts: Mutex<Vec<Verdict>>,
+}
+
+impl Job {
+    /// Decodes the commands while a proposal waits for them, and calls `tell` after each part.
+    fn run(self: Arc<Self>, check: impl Fn(&[u8]) -> Verdict, tell: impl Fn()) {
+        let mut part = Vec::new();
+        let mut begun = Instant::now();
+        for (nth, payload) in run::items(&self.payload, self.count).enumerate() {
+            part.push(check(payload));
+            if nth + 1 == self.count || begun.elapsed() >= PART {
+                lock(&self.verdicts).append(&mut part);
+                tell();
+                begun = Instant::now();
+                if Arc::strong_count(&self) == 1 {
+                    return;
+                }
+            }
+        }
+    }
 }
 
 impl Decoder {
@@ -48,8 +73,7 @@ impl Decoder {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                job.verdict.get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
-                inbox.request_turn();
+                job.run(|payload| check(machine, large, EntryKind::Command, payload), || inbox.request_turn());
             }
         })?;
         Ok(Self(jobs))
@@ -68,6 +92,8 @@ pub(super) struct Decoding {
     /// A driver in virtual time has none, and decodes everything itself.
     decoder: Option<Decoder>,
     waiting: VecDeque<Waiting>,
+    /// Their commands.
+    count: usize,
     bytes: usize,
     /// Scratch buffer, reused to avoid an allocation for each proposal.
     verdicts: Vec<Verdict>,
@@ -75,11 +101,11 @@ pub(super) struct Decoding {
 
 impl Decoding {
     pub(super) fn new() -> Self {
-        Self { decoder: None, waiting: VecDeque::new(), bytes: 0, verdicts: Vec::new() }
+        Self { decoder: None, waiting: VecDeque::new(), count: 0, bytes: 0, verdicts: Vec::new() }
     }
 
     pub(super) fn held(&self) -> usize {
-        self.waiting.len() + self.bytes
+        self.count + self.bytes
     }
 
     /// Refuses the proposals whose deadline is not after `time`. Returns the next deadline.
@@ -90,6 +116,7 @@ impl Decoding {
                 next = next.min(waiting.proposal.deadline);
                 self.waiting.push_back(waiting);
             } else {
+                self.count -= waiting.proposal.count;
                 self.bytes -= waiting.job.payload.len();
                 waiting.proposal.answer(Err(error.clone()));
             }
@@ -97,10 +124,18 @@ impl Decoding {
         next
     }
 
-    fn pop_decoded(&mut self) -> Option<Waiting> {
-        let first = self.waiting.pop_front_if(|first| first.job.verdict.get().is_some())?;
-        self.bytes -= first.job.payload.len();
-        Some(first)
+    /// Takes the first commands if they are decoded, with the node that forwarded them and their verdicts.
+    fn pop_decoded(&mut self) -> Option<(PendingProposal, Option<ReplicaId>, Vec<Verdict>)> {
+        let first = self.waiting.front_mut()?;
+        let verdicts = Some(std::mem::take(&mut *lock(&first.job.verdicts))).filter(|verdicts| !verdicts.is_empty())?;
+        self.count -= verdicts.len();
+        if verdicts.len() < first.proposal.count {
+            return Some((first.proposal.split_to(verdicts.len()), first.from, verdicts));
+        }
+
+        let Waiting { proposal, from, job } = self.waiting.pop_front()?;
+        self.bytes -= job.payload.len();
+        Some((proposal, from, verdicts))
     }
 }
 
@@ -111,8 +146,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Takes the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
     pub(in crate::node::driver) fn decode_proposals(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
-        while let Some(Waiting { proposal, from, job }) = self.proposals.decoding.pop_decoded() {
-            self.accept(proposal, from, std::slice::from_ref(job.verdict.get().expect("it is decoded")));
+        while let Some((proposal, from, verdicts)) = self.proposals.decoding.pop_decoded() {
+            self.accept(proposal, from, &verdicts);
         }
 
         let limit = self.log.max_entry_bytes();
@@ -150,8 +185,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             if !verdicts.is_empty() {
                 self.accept(proposal.split_to(verdicts.len()), from, &verdicts);
             }
-            // One by one, so that each goes on as soon as it is decoded.
-            proposal.singles().for_each(|single| self.decode_later(now, single, from));
+            self.decode_later(now, proposal, from);
         }
 
         verdicts.clear();
@@ -164,23 +198,25 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             || (payload.len() <= SMALL && self.context.clock.now() <= now.mono + EARLY)
     }
 
-    /// Lets a proposal of one entry wait for the decoder, or for those before it.
+    /// Lets a proposal wait for the decoder, or for those before it.
     fn decode_later(&mut self, now: Now, proposal: PendingProposal, from: Option<ReplicaId>) {
         let len = proposal.payload.len();
-        let is_quick = self.decodes_here(now, proposal.kind, &proposal.payload);
+        let count = proposal.count;
+        let is_quick = count == 1 && self.decodes_here(now, proposal.kind, &proposal.payload);
         let decoding = &mut self.proposals.decoding;
         let budgets = &self.context.options.budgets;
-        let is_over = decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
+        let is_over = decoding.count + count > budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
         if is_over && !decoding.waiting.is_empty() {
             return proposal.answer(Err(Limit::Queue.reached()));
         }
 
-        let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
+        let job = Arc::new(Job { payload: proposal.payload.clone(), count, verdicts: Mutex::default() });
         if is_quick || decoding.decoder.as_ref().is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
             let NodeContext { machine, options, .. } = &*self.context;
-            job.verdict.get_or_init(|| check(machine, options.large_commands, proposal.kind, &job.payload));
+            Arc::clone(&job).run(|payload| check(machine, options.large_commands, proposal.kind, payload), || ());
         }
         self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
+        decoding.count += count;
         decoding.bytes += len;
         decoding.waiting.push_back(Waiting { proposal, from, job });
     }

@@ -58,6 +58,15 @@ impl Forecast {
         ((self.unapplied + before as u64 + 1) as f64 * self.cost) as Micros
     }
 
+    /// Whether any of the queued `proposals`, which have this many entries, would be late as the last of them.
+    pub(super) fn may_be_late<'a>(
+        &self,
+        entries: usize,
+        mut proposals: impl Iterator<Item = &'a PendingProposal>,
+    ) -> bool {
+        proposals.any(|proposal| self.wait(entries) > proposal.time_to_apply(self.now))
+    }
+
     /// How many entries are applied in `time`.
     fn entries(&self, time: Micros) -> u64 {
         (time as f64 / self.cost) as u64
