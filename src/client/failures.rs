@@ -92,6 +92,7 @@ pub(super) fn is_missing_route(status: &Status) -> bool {
 }
 
 /// What a node has replied to one command of a batch.
+#[derive(Clone)]
 pub(super) enum CommandReply<R> {
     Final(Result<R, ClientError>),
     /// The command entered no log, and may be sent again.

@@ -143,7 +143,7 @@ impl Client {
                     // A proxy may have cut only the stream. The unary call shows whether the node is lost.
                     StreamOutcome::Lost(_) if link.is_connected() && Instant::now() < until => None,
                     StreamOutcome::Lost(why) => return Err(lost_query(why, until)),
-                    StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) => None,
+                    StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) | StreamOutcome::Part(..) => None,
                 },
                 Some(Route::Unary(in_progress)) => Some(in_progress),
                 None => None,
@@ -195,6 +195,7 @@ async fn unary_query(mut channel: Channel, request: Request<MachineReadRequest>)
         data: Some(response.answer),
         at: response.at.unwrap_or_default(),
         founding: founding::read(&metadata),
+        run: None,
     })
 }
 

@@ -46,9 +46,7 @@ pub(crate) struct EncodedCommand {
 impl EncodedCommand {
     pub(crate) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
         let mut bytes = Vec::new();
-        S::encode(command, &mut bytes).map_err(ClientError::invalid)?;
-        // A program that has dropped a version no longer tells which commands that one would misread.
-        let version = S::command_version(command).max(*S::VERSIONS.start());
+        let version = encode::<S>(command, &mut bytes)?;
         Ok(Self { bytes, version, encoding: Encoding::of::<S>() })
     }
 
@@ -66,20 +64,28 @@ impl EncodedCommand {
     }
 }
 
+/// Encodes a command into an empty buffer, and returns the version that it needs.
+pub(super) fn encode<S: StateMachine>(command: &S::Command, bytes: &mut Vec<u8>) -> Result<u16, ClientError> {
+    S::encode(command, bytes).map_err(ClientError::invalid)?;
+    // A program that has dropped a version no longer tells which commands that one would misread.
+    Ok(S::command_version(command).max(*S::VERSIONS.start()))
+}
+
 impl Client {
     pub(super) fn decode<S: StateMachine>(
         &self,
         applied: MachineProposeResponse,
     ) -> Result<(LogIndex, S::Response), ClientError> {
-        let bytes = applied.response.ok_or(ClientError::AnswerNotKept)?;
-        if let Some(response) = S::decode_response(&bytes) {
-            return Ok((applied.index, response));
-        }
+        let response = applied.response.and_then(|bytes| self.decode_response::<S>(applied.index, &bytes));
+        Ok((applied.index, response.ok_or(ClientError::AnswerNotKept)?))
+    }
 
-        if !self.inner.has_logged_undecodable.swap(true, Ordering::Relaxed) {
-            warn_of_undecodable(applied.index, (const { S::INTERNALS.response_error })(&bytes));
+    pub(super) fn decode_response<S: StateMachine>(&self, index: LogIndex, bytes: &[u8]) -> Option<S::Response> {
+        let response = S::decode_response(bytes);
+        if response.is_none() && !self.inner.has_logged_undecodable.swap(true, Ordering::Relaxed) {
+            warn_of_undecodable(index, S::response_error(bytes));
         }
-        Err(ClientError::AnswerNotKept)
+        response
     }
 }
 
@@ -256,7 +262,6 @@ impl CommandAttempts<'_> {
             session: self.position.map(Position::fields),
             timeout_ms: timeout_ms(now, self.until),
             forward: self.client.inner.forward,
-            is_ordered: false,
         };
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
@@ -372,5 +377,6 @@ pub(super) async fn submit(channel: Channel, request: Request<MachineSubmitReque
         data: response,
         at: ReadAt { index, ..Default::default() },
         founding: founding::read(&metadata),
+        run: None,
     })
 }

@@ -145,7 +145,7 @@ pub struct ClientOptions {
     pub identity: Option<EdgeIdentity>,
     /// Timeout of a call with all its attempts. Default 5 s; nodes wait at most 60 s.
     pub deadline: Duration,
-    /// Commands in flight; further calls wait. Default 4,096.
+    /// Commands in flight; further calls wait. Default 4,096. Those of one batch count as at most 256.
     pub under_way: usize,
     /// Longest time without a command after which an idle [`Session`] is kept alive. Default 3 min; sessions expire
     /// after ten. `None` lets idle sessions expire.

@@ -98,7 +98,6 @@ impl Client {
                 session: position.map(Position::fields),
                 timeout_ms: timeout_ms(now, until),
                 forward: self.inner.forward,
-                is_ordered: false,
             };
             let overdue = position.map(|_| now + NODE_TIMEOUT);
             stream.send(|item| fields.write_router(item, command), overdue, until + GRACE)

@@ -83,11 +83,13 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     }
 
     /// Applies the commands in order, each exactly once, and returns their responses in that order. The call repeats
-    /// commands through elections and lost answers. A batch may have any length. Up to 256 of its commands are in
-    /// flight, and it fails once none has been applied within the client's deadline.
+    /// commands through elections and lost answers. A batch may have any length, and fails once none of its commands
+    /// has been applied within the client's deadline. At first 256 of them are in flight, and up to 16,384 while they
+    /// are applied quickly.
     ///
     /// An outcome is `None` where [`propose_once`](Self::propose_once) would fail with
-    /// [`AnswerNotKept`](ClientError::AnswerNotKept). The commands in flight share the 16 KiB for lost responses.
+    /// [`AnswerNotKept`](ClientError::AnswerNotKept). The commands in flight share the 16 KiB for lost responses, or
+    /// have 64 bytes each if that is more.
     ///
     /// A batch is not atomic: other commands may come between its own, and it may stop halfway. If you drop the
     /// future, the commands up to some point are applied once, and the others never.

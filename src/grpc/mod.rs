@@ -82,6 +82,7 @@ pub use tonic::{Code, Status};
 // The methods that client and server encode without prost.
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
 pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit";
+pub(crate) const RUN_STREAM: &str = "/conveyor.raft.v1.MachineStreams/SubmitRuns";
 pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
 /// The most items in a message of a stream. With this many in flight, a node reads no further message.
 pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
@@ -89,6 +90,8 @@ pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
 pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";
 /// The method for watches that begin behind a key. An older node would ignore a further field of [`WATCH_STREAM`].
 pub(crate) const WATCH_AFTER_KEY: &str = "/conveyor.raft.v1.MachineStreams/WatchAfterKey";
+/// The metadata by which a node says that it serves [`RUN_STREAM`].
+pub(crate) const TAKES_RUNS: &str = "conveyor-raft-runs";
 /// The metadata in which a typed client names the newest version of its state machine.
 pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";
 /// The metadata by which a client says that it has converted its commands or its query from JSON.

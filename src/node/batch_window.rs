@@ -50,6 +50,12 @@ impl BatchWindow {
         self.is_open.store(is_open, Ordering::Relaxed);
     }
 
+    /// What the state machine applies within [`WORK`], or 0 while that is unknown.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn quick_commands(&self) -> usize {
+        self.commands.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn enter(&self) -> Share {
         Share { _batch: Arc::clone(&self.batches) }
     }

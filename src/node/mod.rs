@@ -9,7 +9,7 @@
 pub(crate) mod addresses;
 mod advice;
 pub(crate) mod apply;
-mod batch_window;
+pub(crate) mod batch_window;
 pub(crate) mod clock;
 pub(crate) mod context;
 pub(crate) mod driver;

@@ -10989,6 +10989,97 @@ impl ::prost::Name for SubmitItem {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunItems {
+    /// At most 4,096. Together they have at most 256 KiB, or the node's limit for a request if that is higher.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<RunItem>,
+    /// As in SubmitItems. The commands of a cancelled run that have started go on.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub cancelled: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for RunItems {
+    const NAME: &'static str = "RunItems";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.RunItems".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.RunItems".into()
+    }
+}
+/// Commands that enter the log in their order, none after one that did not.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunItem {
+    /// Chosen by the caller, and returned with the outcomes.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// What StateMachine::decode reads of each command, without anything between them.
+    #[prost(bytes = "vec", tag = "2")]
+    pub commands: ::prost::alloc::vec::Vec<u8>,
+    /// The length of each command. There are 1 to 16,384.
+    #[prost(uint32, repeated, tag = "3")]
+    pub lengths: ::prost::alloc::vec::Vec<u32>,
+    /// The place of the first command. The others have the next numbers and the same floor. Outside of sessions if absent.
+    #[prost(message, optional, tag = "4")]
+    pub session: ::core::option::Option<InSession>,
+    /// This field and the next two are as in SubmitItem.
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+    #[prost(bool, tag = "6")]
+    pub forward: bool,
+    #[prost(bytes = "vec", tag = "7")]
+    pub founding: ::prost::alloc::vec::Vec<u8>,
+    /// The version that each command needs. Commands beyond this list need version 1.
+    #[prost(uint32, repeated, tag = "8")]
+    pub versions: ::prost::alloc::vec::Vec<u32>,
+    /// As the metadata conveyor-raft-program-version and conveyor-raft-from-json of other calls.
+    #[prost(uint32, tag = "9")]
+    pub program_version: u32,
+    #[prost(bool, tag = "10")]
+    pub from_json: bool,
+}
+impl ::prost::Name for RunItem {
+    const NAME: &'static str = "RunItem";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.RunItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.RunItem".into()
+    }
+}
+/// The consecutive commands of a run that an outcome is about. They have all failed alike, or have consecutive indexes.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunPart {
+    /// The position of the first one in its run, from 0 on.
+    #[prost(uint32, tag = "1")]
+    pub first: u32,
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// The length of each response in the outcome's data, or -1 if the machine encodes none.
+    #[prost(sint32, repeated, tag = "3")]
+    pub lengths: ::prost::alloc::vec::Vec<i32>,
+    /// No further outcome of this run follows.
+    #[prost(bool, tag = "4")]
+    pub last: bool,
+    /// With the last outcome: how many commands the next run of the same batch may have. 0: 256.
+    #[prost(uint32, tag = "5")]
+    pub batch_window: u32,
+}
+impl ::prost::Name for RunPart {
+    const NAME: &'static str = "RunPart";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.RunPart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.RunPart".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadItems {
     /// At most 4,096.
     #[prost(message, repeated, tag = "1")]
@@ -11075,6 +11166,9 @@ pub struct CallOutcome {
     /// Set if the call has failed.
     #[prost(message, optional, tag = "5")]
     pub failure: ::core::option::Option<CallFailure>,
+    /// Set for a run, unless all its commands have failed at once. The index is then that of the first of these commands.
+    #[prost(message, optional, tag = "6")]
+    pub run: ::core::option::Option<RunPart>,
 }
 impl ::prost::Name for CallOutcome {
     const NAME: &'static str = "CallOutcome";
@@ -11382,6 +11476,35 @@ pub mod machine_streams_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Submit"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Many runs of commands, which cost less than the same commands as items of Submit. The runs have no order among
+        /// themselves. Needs the role writer. A node that has this method sets the metadata conveyor-raft-runs in its response
+        /// to Submit.
+        pub async fn submit_runs(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::RunItems>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::CallOutcomes>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.MachineStreams/SubmitRuns",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("conveyor.raft.v1.MachineStreams", "SubmitRuns"),
+                );
+            self.inner.streaming(req, path, codec).await
+        }
         /// Many calls of Machine.Read, which do not wait for each other. Needs the role reader.
         pub async fn read(
             &mut self,
@@ -11488,6 +11611,19 @@ pub mod machine_streams_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::SubmitItems>>,
         ) -> std::result::Result<tonic::Response<Self::SubmitStream>, tonic::Status>;
+        /// Server streaming response type for the SubmitRuns method.
+        type SubmitRunsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::CallOutcomes, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Many runs of commands, which cost less than the same commands as items of Submit. The runs have no order among
+        /// themselves. Needs the role writer. A node that has this method sets the metadata conveyor-raft-runs in its response
+        /// to Submit.
+        async fn submit_runs(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::RunItems>>,
+        ) -> std::result::Result<tonic::Response<Self::SubmitRunsStream>, tonic::Status>;
         /// Server streaming response type for the Read method.
         type ReadStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::CallOutcomes, tonic::Status>,
@@ -11640,6 +11776,52 @@ pub mod machine_streams_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SubmitSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conveyor.raft.v1.MachineStreams/SubmitRuns" => {
+                    #[allow(non_camel_case_types)]
+                    struct SubmitRunsSvc<T: MachineStreams>(pub Arc<T>);
+                    impl<
+                        T: MachineStreams,
+                    > tonic::server::StreamingService<super::RunItems>
+                    for SubmitRunsSvc<T> {
+                        type Response = super::CallOutcomes;
+                        type ResponseStream = T::SubmitRunsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::RunItems>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MachineStreams>::submit_runs(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SubmitRunsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

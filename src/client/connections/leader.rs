@@ -249,7 +249,9 @@ impl Leader {
     ) -> Result<A, Attempt<T>> {
         loop {
             match outcome {
-                StreamOutcome::Overdue(later) => outcome = later.outcome_by(until).await,
+                StreamOutcome::Overdue(later) | StreamOutcome::Part(_, later) => {
+                    outcome = later.outcome_by(until).await
+                }
                 StreamOutcome::Answered(answer) => return Ok(answer),
                 StreamOutcome::NotStarted(why) => {
                     self.lost(to, &why).await;

@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 use super::call_limit::{CallLimit, SettingsReader};
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::client::streams::machine::Lane;
+use crate::client::streams::runs::Runs;
 use crate::concurrency::lock;
 use crate::grpc::frames::{Frames, HEADERS, Piece};
 use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, READ_STREAM, SUBMIT_STREAM, Stream, connect_with};
@@ -41,6 +42,7 @@ pub(in crate::client) struct Link {
     activity: Arc<Activity>,
     pub(in crate::client) commands: Arc<Lane>,
     pub(in crate::client) queries: Arc<Lane>,
+    pub(in crate::client) runs: Arc<Runs>,
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +110,7 @@ impl Link {
             channel: Arc::new(channel),
             commands: Lane::new(SUBMIT_STREAM, &activity.call_limit),
             queries: Lane::new(READ_STREAM, &activity.call_limit),
+            runs: Runs::new(&activity.call_limit),
             activity,
         })
     }
@@ -121,6 +124,7 @@ impl Link {
             activity: Arc::default(),
             commands: Lane::new(SUBMIT_STREAM, &Arc::default()),
             queries: Lane::new(READ_STREAM, &Arc::default()),
+            runs: Runs::new(&Arc::default()),
         }
     }
 

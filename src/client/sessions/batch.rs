@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::batch_calls::{BEHIND, Batched, Sending};
+use super::batch_calls::{Applied, BEHIND, Batched, Sending};
+use super::encoded_round::EncodedRound;
+use super::heard::{Heard, Replies};
 use super::numbers::BATCH;
 use super::position::Position;
 use super::session::Session;
@@ -22,14 +24,12 @@ use crate::grpc::details::is_final;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{self, MachineProposeResponse, ProposeResponse, StatusRequest};
 use crate::router::RouterCommand;
-use crate::session::{Failure, OnRefusal, Round};
+use crate::session::{OnRefusal, Round};
 use crate::types::LogIndex;
 
-/// How long a batch whose time is over waits to hear whether the cluster still applies its commands.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// What an attempt shows of each of its commands.
-type Replies<R> = Vec<Result<R, Failure<ClientError>>>;
+/// How long a batch whose time is over waits to hear whether the cluster still applies its commands. An overloaded
+/// node needs seconds to tell, so the later tries are made too, as far as each is within the client's deadline.
+const STATUS_TIMEOUTS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 
 impl Session {
     /// Replicates up to [`BATCH`] commands in order, each exactly once, and returns their results in the same order.
@@ -49,7 +49,7 @@ impl Session {
         commands: Vec<RouterCommand>,
         on_refusal: OnRefusal,
     ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
-        self.propose_in_order(commands.into_iter().map(proto::RouterCommand::from), on_refusal).await
+        self.propose_in_order(Vec::from_iter(commands.into_iter().map(proto::RouterCommand::from)), on_refusal).await
     }
 
     /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
@@ -69,15 +69,17 @@ impl Session {
         commands: Vec<EncodedCommand>,
         on_refusal: OnRefusal,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
-        self.propose_in_order(commands.into_iter(), on_refusal).await
+        let results = self.propose_in_order(EncodedRound::of(&commands), on_refusal).await?;
+        let owned = |Applied { index, response }| MachineProposeResponse { index, response: response.map(Vec::from) };
+        Ok(results.into_iter().map(|result| result.map(owned)).collect())
     }
 
     async fn propose_in_order<C: Batched>(
         &self,
-        commands: impl ExactSizeIterator<Item = C>,
+        commands: C,
         on_refusal: OnRefusal,
     ) -> Result<Vec<Result<C::Response, ClientError>>, ClientError> {
-        let count = commands.len();
+        let count = commands.count();
         if count > BATCH {
             return Err(ClientError::Invalid {
                 field: "commands".to_owned(),
@@ -87,25 +89,29 @@ impl Session {
 
         let mut round = Round::new(count, on_refusal, self.client.timeout());
         let reserved = self.reserve(count as u64, self.client.until()).await?;
-        self.client.repeat_round(commands.collect(), self.position(reserved.first), &mut round).await;
+        self.client.repeat_round(commands, self.position(reserved.first), &mut round).await;
         Ok(round.into_results().map(|result| result.map_err(ClientError::of)).collect())
     }
 }
 
 impl Client {
-    /// Sends a round, whose commands are numbered from `first`, until it has ended.
+    /// Sends a round, whose commands are numbered from `first`, until it has ended. Returns how many commands the
+    /// node allows for the next one, or 0 if it has not said.
     pub(super) async fn repeat_round<C: Batched>(
         &self,
-        commands: Arc<[C]>,
+        commands: C,
         first: Position<'_>,
         round: &mut Round<C::Response, ClientError>,
-    ) {
+    ) -> usize {
+        let shared = Arc::new((commands, Heard::new()));
+        let heard = &shared.1;
         let is_first = AtomicBool::new(true);
         loop {
             let open_attempts = OpenAttempts::default();
             let attempt = |open: Range<usize>, until| {
+                heard.begin(open.start);
                 let sending = Sending {
-                    round: Arc::clone(&commands),
+                    round: Arc::clone(&shared),
                     first: Position { seq: first.seq + open.start as u64, ..first }.fields(),
                     open,
                     founding: first.session.founding,
@@ -116,7 +122,8 @@ impl Client {
                 self.batch_attempt(sending, &open_attempts)
             };
 
-            if let Some(replies) = retry(round, true, attempt).await {
+            let replies = retry(round, true, attempt).await;
+            if let Some(replies) = heard.complete(replies) {
                 let highest = replies.iter().flatten().map(C::index).max();
                 round.record(replies);
                 if let Some(index) = highest {
@@ -126,7 +133,7 @@ impl Client {
             } else if !round.has_backlog()
                 || !Box::pin(self.applied_index()).await.is_some_and(|index| round.note_applied(index, now()))
             {
-                return;
+                return heard.window.load(Ordering::Relaxed);
             }
         }
     }
@@ -159,10 +166,15 @@ impl Client {
 
     /// The applied index of the node that gets the commands, if it answers.
     async fn applied_index(&self) -> Option<LogIndex> {
-        let until = Instant::now() + STATUS_TIMEOUT;
-        let mut cluster = ClusterClient::new(self.inner.leader.connection(until).await.ok()?.channel());
-        let status = timeout_at(until, cluster.status(StatusRequest {})).await.ok()?.ok()?;
-        Some(status.get_ref().applied_index)
+        let longest = self.inner.deadline.max(STATUS_TIMEOUTS[0]);
+        for timeout in STATUS_TIMEOUTS.into_iter().filter(|timeout| *timeout <= longest) {
+            let until = Instant::now() + timeout;
+            let mut cluster = ClusterClient::new(self.inner.leader.connection(until).await.ok()?.channel());
+            if let Ok(Ok(status)) = timeout_at(until, cluster.status(StatusRequest {})).await {
+                return Some(status.get_ref().applied_index);
+            }
+        }
+        None
     }
 }
 

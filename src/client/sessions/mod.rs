@@ -3,6 +3,8 @@
 pub(super) mod batch;
 mod batch_calls;
 pub(super) mod calls;
+mod encoded_round;
+mod heard;
 #[cfg(test)]
 mod interleavings;
 pub(super) mod machine;

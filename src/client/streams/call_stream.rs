@@ -36,6 +36,11 @@ pub(in crate::client) trait OutcomeReader: Send + 'static {
     /// Whether the stream's method can cancel single calls.
     const CAN_CANCEL: bool;
 
+    /// Whether further outcomes of the same call follow this one.
+    fn is_part(_: &Self::Outcome) -> bool {
+        false
+    }
+
     /// The outcomes that this message completes, with the ids of their calls.
     fn read(
         &mut self,
@@ -49,6 +54,8 @@ pub(in crate::client) trait OutcomeReader: Send + 'static {
 pub(in crate::client) enum StreamOutcome<T> {
     /// What the node has reported.
     Answered(T),
+    /// What the node has reported of some commands of a run, whose further outcomes the call waits for.
+    Part(T, SentCall<T>),
     /// The stream broke, or the deadline passed, after the call may have been started.
     Lost(String),
     /// The stream ended, and the node has certainly not started the call.
@@ -369,12 +376,19 @@ impl<T> Shared<T> {
         Poll::Pending
     }
 
-    fn deliver(&self, outcomes: impl Iterator<Item = (u64, T)>) {
+    fn deliver(self: &Arc<Self>, outcomes: impl Iterator<Item = (u64, T)>, is_part: impl Fn(&T) -> bool) {
         // Reading a part of a large outcome may copy much, so that is done before the lock is taken.
         let outcomes: Vec<_> = outcomes.collect();
         let mut state = self.state();
-        state.answered_count += outcomes.len() as u64;
-        let waiters: Vec<_> = outcomes.iter().map(|(id, _)| state.waiting.remove(id)).collect();
+        let caller_of = |(id, outcome): &(u64, T)| {
+            if is_part(outcome) {
+                let (reply, later) = self.interrupt(*id, state.waiting.get_mut(id)?);
+                return Some((reply, Some(later)));
+            }
+            state.answered_count += 1;
+            Some((state.waiting.remove(id)?.reply, None))
+        };
+        let callers: Vec<_> = outcomes.iter().map(caller_of).collect();
         let is_complete = state.is_complete();
         // A woken caller may submit again at once, from another thread.
         drop(state);
@@ -382,11 +396,23 @@ impl<T> Shared<T> {
         if is_complete {
             self.wake_connection();
         }
-        for (waiter, (_, outcome)) in waiters.into_iter().zip(outcomes) {
-            if let Some(waiter) = waiter {
-                let _ = waiter.reply.send(StreamOutcome::Answered(outcome));
+        for (caller, (_, outcome)) in callers.into_iter().zip(outcomes) {
+            match caller {
+                Some((reply, Some(later))) => _ = reply.send(StreamOutcome::Part(outcome, later)),
+                Some((reply, None)) => _ = reply.send(StreamOutcome::Answered(outcome)),
+                None => {}
             }
         }
+    }
+
+    /// Takes the way to a caller whose call goes on. Returns it with the call's next wait, whose drop takes the lock.
+    fn interrupt(
+        self: &Arc<Self>,
+        id: u64,
+        waiter: &mut Waiter<T>,
+    ) -> (oneshot::Sender<StreamOutcome<T>>, SentCall<T>) {
+        let (reply, outcome) = oneshot::channel();
+        (std::mem::replace(&mut waiter.reply, reply), SentCall { outcome, waits_at: Some((Arc::clone(self), id)) })
     }
 
     /// Waits until a call waits for an outcome. Returns false once the stream has ended.
@@ -419,9 +445,7 @@ impl<T> Shared<T> {
         let mut overdue = Vec::new();
         for (id, waiter) in &mut state.waiting {
             if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
-                let (reply, outcome) = oneshot::channel();
-                let later = SentCall { outcome, waits_at: Some((Arc::clone(self), *id)) };
-                overdue.push((std::mem::replace(&mut waiter.reply, reply), later));
+                overdue.push(self.interrupt(*id, waiter));
             }
         }
 
@@ -499,7 +523,7 @@ async fn read_outcomes<R: OutcomeReader>(
     let mut messages = response.into_inner();
     let status = loop {
         match messages.message().await {
-            Ok(Some(message)) => shared.deliver(reader.read(message, founding)),
+            Ok(Some(message)) => shared.deliver(reader.read(message, founding), R::is_part),
             Ok(None) => return shared.abort("the node ended the stream", Certainty::Unknown),
             Err(status) => break status,
         }
@@ -650,7 +674,7 @@ mod tests {
         let message = take_with_cancelled(&shared).await;
         assert_eq!(message, Some((last.clone(), last)));
 
-        shared.deliver((2..ITEMS + 2).map(|id| (id, ())));
+        shared.deliver((2..ITEMS + 2).map(|id| (id, ())), |()| false);
         drop((answered, stream));
         let next = poll_fn(|context| Poll::Ready(shared.take(context)));
         assert!(next.await.is_pending(), "a call may still be cancelled");

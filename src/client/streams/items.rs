@@ -7,7 +7,7 @@ use tonic::Status;
 use super::call_stream::OutcomeReader;
 use crate::proto::fields::FieldWriter;
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{CallOutcomes, InSession, ProposeStreamResponse, ReadAt, ReadOptions};
+use crate::proto::{CallOutcomes, InSession, ProposeStreamResponse, ReadAt, ReadOptions, RunPart};
 use crate::router::RouterCommand;
 use crate::types::Incarnation;
 
@@ -20,8 +20,6 @@ pub(in crate::client) struct CommandFields {
     pub(in crate::client) session: Option<InSession>,
     pub(in crate::client) timeout_ms: u32,
     pub(in crate::client) forward: bool,
-    /// A single command is not: the client retries it by itself, so it need not wait for an earlier one.
-    pub(in crate::client) is_ordered: bool,
 }
 
 impl CommandFields {
@@ -55,7 +53,8 @@ impl CommandFields {
             });
         }
         item.number(4, self.timeout_ms.into());
-        item.number(5, (!self.is_ordered).into());
+        // It is unordered, since the client retries it by itself.
+        item.number(5, 1);
         item.number(6, self.forward.into());
     }
 }
@@ -107,6 +106,8 @@ pub(in crate::client) struct MachineAnswer {
     pub(in crate::client) at: ReadAt,
     /// The founding of the cluster whose index `at` has, if the node has named it.
     pub(in crate::client) founding: Option<Incarnation>,
+    /// The commands of a run that this is about, and how they have failed if they have.
+    pub(in crate::client) run: Option<Box<(RunPart, Option<Status>)>>,
 }
 
 /// Reads the outcomes of `MachineStreams`.
@@ -134,6 +135,10 @@ impl OutcomeReader for MachineOutcomes {
 
     const CAN_CANCEL: bool = true;
 
+    fn is_part(outcome: &Self::Outcome) -> bool {
+        matches!(outcome, Ok(MachineAnswer { run: Some(run), .. }) if !run.0.last)
+    }
+
     fn read(
         &mut self,
         message: CallOutcomes,
@@ -141,9 +146,10 @@ impl OutcomeReader for MachineOutcomes {
     ) -> impl Iterator<Item = (u64, Self::Outcome)> {
         message.outcomes.into_iter().filter_map(move |outcome| {
             let id = outcome.id;
-            if let Some(failure) = outcome.failure {
-                return Some((id, Err(failure.into())));
-            }
+            let run = match (outcome.run, outcome.failure) {
+                (None, Some(failure)) => return Some((id, Err(failure.into()))),
+                (part, failure) => part.map(|part| Box::new((part, failure.map(Status::from)))),
+            };
 
             let has_data = outcome.data.is_some();
             let data = self.join(id, outcome.data.unwrap_or_default());
@@ -158,6 +164,7 @@ impl OutcomeReader for MachineOutcomes {
                 data: has_data.then_some(data),
                 at: outcome.at.unwrap_or_default(),
                 founding,
+                run,
             });
             Some((id, reply))
         })
@@ -184,7 +191,7 @@ mod tests {
         let mut expected = Vec::new();
         for command in &commands {
             for (session, timeout_ms, forward) in [(None, 1, false), (SESSION, 5000, true)] {
-                let fields = CommandFields { session, timeout_ms, forward, is_ordered: false };
+                let fields = CommandFields { session, timeout_ms, forward };
                 expected.push(ProposeItem {
                     id: items.push(|item| fields.write_router(item, command)),
                     command: Some(command.clone().into()),
@@ -203,7 +210,7 @@ mod tests {
     #[test]
     fn commands_and_queries_are_decoded_by_prost_with_every_field() {
         let founding = Some(Incarnation([7; 16]));
-        let fields = CommandFields { session: SESSION, timeout_ms: 5000, forward: true, is_ordered: false };
+        let fields = CommandFields { session: SESSION, timeout_ms: 5000, forward: true };
         let mut items = Items::new(5, 0);
         items.push(|item| fields.write_machine(item, &[9; 200], 3, founding));
         let command = SubmitItem {

@@ -12,8 +12,7 @@
 //! as an overloaded node does. From then on they are sent with the request of the next stream. If that is refused, each
 //! is made again as a unary call.
 //!
-//! The commands of small batches share the stream as its ordered items. Once one of them has failed, the node refuses
-//! all later ones, so batches take streams of their own for the rest of its lifetime.
+//! The runs of batches share streams of their own in the same way. For a run, "unary" means a stream to itself.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,7 +31,7 @@ use crate::in_use::InUse;
 use crate::proto::fields::FieldWriter;
 
 /// How long a stream takes calls. After a refusal, this is also the time until the next try.
-const LIFETIME: Duration = Duration::from_secs(1);
+pub(super) const LIFETIME: Duration = Duration::from_secs(1);
 /// The most bytes that are sent on one stream. By default nginx cuts off a request that has more.
 const MAX_BYTES: usize = 1 << 20;
 /// An upper bound on what a call adds to a stream beside its command or query, including its cancellation.
@@ -78,14 +77,13 @@ struct Current {
     ends: Instant,
     calls: usize,
     bytes: usize,
-    takes_ordered: bool,
 }
 
 impl Current {
     /// A node reads on while fewer than [`MAX_STREAM_ITEMS`] calls are in flight, so no call or cancellation waits
     /// behind long polls.
-    fn has_room(&self, calls: usize, bytes: usize) -> bool {
-        self.calls + calls < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
+    fn has_room(&self, bytes: usize) -> bool {
+        self.calls + 1 < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
     }
 }
 
@@ -100,8 +98,8 @@ pub(in crate::client) struct NewCall<'a> {
     pub(in crate::client) until: Instant,
 }
 
-pub(in crate::client) enum Route<T = SentCall<MachineResult>> {
-    Stream(T),
+pub(in crate::client) enum Route {
+    Stream(SentCall<MachineResult>),
     /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
     Unary(Arc<()>),
 }
@@ -119,54 +117,29 @@ impl Lane {
         write: impl FnOnce(&mut FieldWriter<'_>),
     ) -> Route {
         let mut state = lock(&self.state);
-        if let Some(stream) = self.stream_for(&mut state, &call, 1) {
+        if let Some(stream) = self.stream_for(&mut state, &call) {
             return Route::Stream(stream.send(write, call.overdue, call.until));
         }
         Route::Unary(Arc::clone(&state.unary))
-    }
-
-    /// As [`route`](Self::route), for `count` ordered commands. No other item comes between them.
-    pub(in crate::client) fn route_in_order(
-        self: &Arc<Self>,
-        call: NewCall<'_>,
-        count: usize,
-        write: impl Fn(usize, &mut FieldWriter<'_>),
-    ) -> Route<Vec<SentCall<MachineResult>>> {
-        let mut state = lock(&self.state);
-        if state.current.as_ref().is_none_or(|current| current.takes_ordered)
-            && let Some(stream) = self.stream_for(&mut state, &call, count)
-        {
-            let send = |nth| stream.send(|item| write(nth, item), call.overdue, call.until);
-            return Route::Stream((0..count).map(send).collect());
-        }
-        Route::Unary(Arc::clone(&state.unary))
-    }
-
-    /// An ordered command has failed. If its stream has been replaced since, the next one is merely shared less.
-    pub(in crate::client) fn note_broken_order(&self) {
-        if let Some(current) = &mut lock(&self.state).current {
-            current.takes_ordered = false;
-        }
     }
 
     fn stream_for<'s>(
         self: &Arc<Self>,
         state: &'s mut State,
         call: &NewCall<'_>,
-        count: usize,
     ) -> Option<&'s CallStream<MachineResult>> {
         if call.payload > MAX_PAYLOAD {
             return None;
         }
 
-        let bytes = call.payload + count * ITEM_OVERHEAD;
+        let bytes = call.payload + ITEM_OVERHEAD;
         // The timer does not run while its runtime rests, and the node may have given up the stream since.
         state.retire_if_old();
         match &state.current {
             None if Arc::strong_count(&state.unary) == 1 => return None,
             // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
             Some(current) if !current.stream.is_open() => return None,
-            Some(current) if current.has_room(count, bytes) => {}
+            Some(current) if current.has_room(bytes) => {}
             Some(full) => {
                 state.is_supported |= full.stream.is_accepted();
                 self.open_stream(state, call);
@@ -180,7 +153,7 @@ impl Lane {
             return None;
         }
 
-        current.calls += count;
+        current.calls += 1;
         current.bytes += bytes;
         Some(&current.stream)
     }
@@ -190,7 +163,7 @@ impl Lane {
         let reader = MachineOutcomes::default();
         let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
         let ends = Instant::now() + LIFETIME;
-        state.current = Some(Current { stream, ends, calls: 0, bytes: 0, takes_ordered: true });
+        state.current = Some(Current { stream, ends, calls: 0, bytes: 0 });
         // The timer must not keep the stream of a link that was dropped.
         let lane = Arc::downgrade(self);
         tokio::spawn(async move {

@@ -4,3 +4,4 @@ pub(super) mod call_stream;
 pub(super) mod codec;
 pub(super) mod items;
 pub(super) mod machine;
+pub(super) mod runs;

@@ -3,8 +3,9 @@
 //! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
 //! caller's sends then wait, and its stream takes bounded memory.
 //!
-//! A message is started in parts while the [window of commands](super::overload::command_window) is full, or the edge
-//! is [overloaded](super::overload). So the items of different streams take turns.
+//! A message is started in parts while the [window of commands](super::overload::command_window) or that of its caller's
+//! [name](super::overload::names) is full, or the edge is [overloaded](super::overload). So the items of different
+//! streams take turns.
 
 use std::collections::VecDeque;
 use std::future::{poll_fn, ready};
@@ -19,8 +20,10 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
+use super::caller::Caller;
 use super::encoded::AHEAD;
 use super::overload::command_window::CommandWindow;
+use super::overload::names::NameWindow;
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
@@ -56,6 +59,8 @@ pub(crate) trait Calls: Send + 'static {
     const ACTS_AS_UNARY: bool;
     /// Whether the calls share the edge's window of commands.
     const ARE_COMMANDS: bool = true;
+    /// With this many calls in flight, no further ones start.
+    const MAX_IN_FLIGHT: usize = MAX_STREAM_ITEMS;
 
     /// Starts the calls of a message, or of its next part. Those that are refused get their outcomes at once. It is
     /// also called for a message without items, which may cancel earlier ones.
@@ -63,6 +68,16 @@ pub(crate) trait Calls: Send + 'static {
     /// # Errors
     /// The status with which the stream ends. None of these calls was started then.
     fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> impl Future<Output = Result<(), Status>> + Send;
+
+    /// If an item has many calls: those that [`start`](Self::start) has left. No further item starts before them.
+    fn backlog(&self) -> usize {
+        0
+    }
+
+    /// Starts or refuses at least this many calls of the backlog.
+    fn start_backlog(&mut self, _count: usize, _outbox: &mut Outbox) -> impl Future<Output = ()> + Send {
+        ready(())
+    }
 
     /// Waits until calls have ended, and adds their outcomes. It must be cancel safe.
     fn finish(&mut self, outbox: &mut Outbox) -> impl Future<Output = ()> + Send;
@@ -72,6 +87,11 @@ pub(crate) trait Calls: Send + 'static {
     /// The calls in flight that take a place in the window.
     fn in_window(&self) -> usize {
         self.in_flight().count
+    }
+
+    /// The caller, under whose name the calls take their turns.
+    fn caller(&self) -> Option<&Caller> {
+        None
     }
 }
 
@@ -84,8 +104,8 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    fn has_room(self) -> bool {
-        self.count < MAX_STREAM_ITEMS && self.bytes < MAX_BYTES
+    fn has_room(self, max_count: usize) -> bool {
+        self.count < max_count && self.bytes < MAX_BYTES
     }
 }
 
@@ -187,7 +207,11 @@ impl CallStreams {
         };
 
         let (send, receive) = mpsc::channel(AHEAD);
-        let starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
+        let mut starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
+        let name = calls.caller().and_then(|caller| self.overload.names.of(&caller.authentication, caller.role));
+        starter.of_name =
+            name.clone().filter(|_| C::ARE_COMMANDS).map(|name| (NameWindow::new(name), self.node.clone()));
+        starter.flow.name = name;
         let serving = serve(calls, starter, incoming, send, self.node.clone(), self.closing.clone());
         let serving = async move {
             serving.await;
@@ -227,16 +251,18 @@ async fn serve<C: Calls>(
 
     loop {
         let in_flight = calls.in_flight();
-        let is_idle = in_flight.count == 0;
+        starter.backlog = calls.backlog();
+        let is_idle = in_flight.count == 0 && starter.backlog == 0;
         debug_assert!(!is_idle || in_flight.bytes == 0, "{in_flight:?}");
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
 
         let is_held = starter.is_held(&calls);
-        let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
-        let may_read = may_go_on && starter.message.is_none();
-        let may_start = may_go_on && starter.message.is_some() && !is_held;
+        let may_go_on = end.is_none() && in_flight.has_room(C::MAX_IN_FLIGHT) && outbox.has_room();
+        let has_work = starter.message.is_some() || starter.backlog > 0;
+        let may_read = may_go_on && !has_work;
+        let may_start = may_go_on && has_work && !is_held;
         let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
 
         tokio::select! {
@@ -294,20 +320,39 @@ impl PendingItems {
 struct Starter {
     /// The latest message, until all its items have started.
     message: Option<PendingItems>,
+    /// As [`Calls::backlog`].
+    backlog: usize,
     flow: Flow,
     /// The items that the last turn still allows. A stream of small messages would otherwise need a turn for each.
     rest_of_turn: usize,
     window: Option<CommandWindow>,
+    /// The window of the caller's name, and the node whose speed decides its size.
+    of_name: Option<(NameWindow, AnyNode)>,
 }
 
 impl Starter {
     fn new(overload: &Arc<Overload>, window: Option<CommandWindow>) -> Self {
-        Self { message: None, flow: Flow::new(overload, Class::Fair), rest_of_turn: 0, window }
+        let flow = Flow::new(overload, Class::Fair);
+        Self { message: None, backlog: 0, flow, rest_of_turn: 0, window, of_name: None }
     }
 
-    /// Notes how many calls are in flight, and returns whether the window allows no more.
+    /// Notes how many calls are in flight, and returns whether a window allows no more.
     fn is_held(&mut self, calls: &impl Calls) -> bool {
-        self.window.as_mut().is_some_and(|window| window.note(calls.in_window()) == 0)
+        let is_full = self.window.as_mut().is_some_and(|window| window.note(calls.in_window()) == 0);
+        self.room_of_name(calls.in_flight()) == 0 || is_full
+    }
+
+    /// Commands with long deadlines count here too, since those of another name would wait behind them.
+    fn room_of_name(&mut self, in_flight: InFlight) -> usize {
+        self.of_name.as_mut().map_or(usize::MAX, |(window, node)| {
+            window.hold(in_flight.count, in_flight.bytes);
+            window.room(node.context().batch_window.quick_commands())
+        })
+    }
+
+    /// The calls or items that are next.
+    fn wanted(&self) -> usize {
+        if self.backlog > 0 { self.backlog } else { self.message.as_ref().map_or(0, |next| next.items.len()) }
     }
 
     /// Waits for a turn, and returns how many items it allows. Without an overload there is no limit.
@@ -315,17 +360,19 @@ impl Starter {
         if self.rest_of_turn > 0 {
             return Poll::Ready(Some(self.rest_of_turn));
         }
-        let items = self.message.as_ref().map_or(0, |next| next.items.len());
-        let calls = self.flow.poll_turn(context, 1 + items / ITEMS_PER_CALL);
+        let calls = self.flow.poll_turn(context, 1 + self.wanted() / ITEMS_PER_CALL);
         calls.map(|calls| Some(calls? * ITEMS_PER_CALL))
     }
 
-    /// Starts up to `turn` items of the message.
+    /// Starts up to `turn` calls of the backlog, or items of the message.
     async fn start(&mut self, calls: &mut impl Calls, turn: Option<usize>, outbox: &mut Outbox) -> Result<(), Status> {
-        let mut message = self.message.take().expect("a turn needs a message");
-        let mut count = message.items.len().min(turn.unwrap_or(MAX_STREAM_ITEMS));
+        let in_flight = calls.in_flight();
+        let mut count = self.wanted().min(turn.unwrap_or(MAX_STREAM_ITEMS)).min(self.room_of_name(in_flight));
         if let Some(window) = &mut self.window {
             count = window.reserve(calls.in_window(), count);
+        }
+        if let Some((window, _)) = &mut self.of_name {
+            window.hold(in_flight.count + count, in_flight.bytes);
         }
         if let Some(turn) = turn {
             // A message without items is work too.
@@ -334,13 +381,18 @@ impl Starter {
             self.flow.charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
         }
 
-        let items: Vec<_> = message.items.drain(..count).map(|item| &message.bytes[item]).collect();
-        calls.start(&items, outbox).await?;
+        if self.backlog > 0 {
+            calls.start_backlog(count, outbox).await;
+        } else {
+            let mut message = self.message.take().expect("a turn needs a message");
+            let items: Vec<_> = message.items.drain(..count).map(|item| &message.bytes[item]).collect();
+            calls.start(&items, outbox).await?;
+            self.message = (!message.items.is_empty()).then_some(message);
+        }
+
         if let Some(window) = &mut self.window {
             window.hold(calls.in_window());
         }
-
-        self.message = (!message.items.is_empty()).then_some(message);
         Ok(())
     }
 }
@@ -471,7 +523,7 @@ mod tests {
 
     #[test]
     fn calls_in_flight_are_bounded_in_number_and_bytes() {
-        let has_room = |count, bytes| InFlight { count, bytes }.has_room();
+        let has_room = |count, bytes| InFlight { count, bytes }.has_room(MAX_STREAM_ITEMS);
         assert!(has_room(MAX_STREAM_ITEMS - 1, MAX_BYTES - 1));
         assert!(!has_room(MAX_STREAM_ITEMS, 0));
         assert!(!has_room(1, MAX_BYTES));

@@ -83,7 +83,8 @@ impl Server {
         let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
         let role = self.roles.check(&shared.info.caller, Role::Reader).ok();
         let mut counted = Counted::default();
-        let mut waiting = WaitingCalls::new(&self.overload, &self.routed, self.is_for_operators);
+        let name = role.and_then(|role| self.overload.names.of(&shared.info.caller, role));
+        let mut waiting = WaitingCalls::new(&self.overload, &self.routed, self.is_for_operators).named(name);
         let mut direct = InProgress { single: pin!(None), others: FuturesUnordered::new() };
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;

@@ -20,13 +20,13 @@ use super::requests::route_of;
 use super::tonic_errors::Verbatim;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeError;
-use crate::grpc::{PROPOSE_STREAM, READ_STREAM, SUBMIT_STREAM};
+use crate::grpc::{PROPOSE_STREAM, READ_STREAM, RUN_STREAM, SUBMIT_STREAM};
 
 /// The packages whose services every edge has.
 const RESERVED: [&str; 3] = ["conveyor.raft.", "grpc.health.", "grpc.reflection."];
 
 /// How the paths of the edge's own methods end that take a stream of large messages.
-const OWN_STREAMS: [&str; 4] = [PROPOSE_STREAM, SUBMIT_STREAM, READ_STREAM, "/UploadSnapshot"];
+const OWN_STREAMS: [&str; 5] = [PROPOSE_STREAM, SUBMIT_STREAM, RUN_STREAM, READ_STREAM, "/UploadSnapshot"];
 
 /// Tells the kind of a request from its path.
 #[derive(Clone)]

@@ -8,16 +8,20 @@ use tonic::metadata::MetadataMap;
 
 use super::session_ids::SessionIds;
 use super::watch::{OpenWatch, Watches};
-use crate::grpc::intake::Encoded;
+use crate::error::ProposeError;
 use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::panics::guarded;
+use crate::node::proposal::command_run::{RunAnswer, RunOutcomes};
 use crate::node::proposal::envelope::{self, decode_proposed};
+use crate::node::proposal::short_bytes::Draft;
 use crate::node::untyped::response::AnyResponse;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, InSession};
+use crate::proto::RunItem;
 use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
+use crate::types::LogIndex;
 
 const RULE_PANICKED: &str = "a rule of the service panicked; see the log of the node";
 
@@ -28,6 +32,13 @@ type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
 type Stamp = dyn Fn(&Caller, &mut dyn Any) -> Result<(), String> + Send + Sync;
 /// The host's check of one prefix of a watch.
 type WatchCheck = dyn Fn(&Caller, &str) -> Result<(), String> + Send + Sync;
+
+/// The [kind](StateMachine::command_kind) of a command that the rules have let pass, and its payload.
+pub(super) type Accepted = (usize, Result<Draft, CommandError>);
+/// The index of a command and its encoded response.
+pub(super) type EncodedOutcome = Result<(LogIndex, Option<Vec<u8>>), ProposeError>;
+/// Counts the outcomes of commands with these kinds for the metrics, and passes on each.
+type ReadAnswer = fn(&AnyNode, RunAnswer, &[usize], &mut dyn FnMut(EncodedOutcome));
 
 /// A command as a client has sent it.
 pub(super) struct ClientCommand<'a> {
@@ -51,6 +62,10 @@ impl Origin {
         let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
         Self { program_version: program_version.unwrap_or(0), is_json: metadata.contains_key(FROM_JSON) }
     }
+
+    pub(super) fn of_run(run: &RunItem) -> Self {
+        Self { program_version: run.program_version.try_into().unwrap_or(0), is_json: run.from_json }
+    }
 }
 
 /// Why a client's command is not proposed.
@@ -62,8 +77,9 @@ pub(super) enum Refusal {
 /// The typed steps of commands and queries. Every type parameter here has to be the node's state machine.
 #[derive(Clone)]
 pub(crate) struct Handlers {
-    accept: fn(&Self, &AnyNode, ClientCommand<'_>) -> Result<Encoded, Refusal>,
+    accept: fn(&Self, &AnyNode, ClientCommand<'_>) -> Result<Accepted, Refusal>,
     pub(super) encode_response: fn(&AnyResponse) -> Option<Vec<u8>>,
+    pub(super) read_answer: ReadAnswer,
     pub(super) answer: Arc<Answer>,
     /// Whether the host's function for queries sees the caller, and so may hide records from it.
     pub(crate) answers_by_caller: bool,
@@ -84,6 +100,7 @@ impl Handlers {
         Self {
             accept: Self::accept_as::<S>,
             encode_response: |response| S::encode_response(response.typed()),
+            read_answer: read_answer::<S>,
             answer: Arc::new(|_, _, _| Err(Status::unimplemented("this service answers no queries"))),
             answers_by_caller: false,
             shares_views: S::INTERNALS.shares_views,
@@ -142,11 +159,11 @@ impl Handlers {
     }
 
     /// Decodes and checks a client's command, and encodes it for the log.
-    pub(super) fn accept(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
+    pub(super) fn accept(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Accepted, Refusal> {
         (self.accept)(self, node, sent)
     }
 
-    fn accept_as<S: StateMachine>(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
+    fn accept_as<S: StateMachine>(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Accepted, Refusal> {
         let Rules { is_from_json, unknown_fields } = self.rules(sent.origin);
         let decode = |rules| with_rules(rules, || decode_proposed::<S>(sent.bytes)).map_err(Refusal::Invalid);
         // Bytes that cannot be decoded would stop every replica once they are in the log.
@@ -154,7 +171,7 @@ impl Handlers {
         self.stamp(sent.caller, &mut command).map_err(Refusal::Denied)?;
         let is_stamped = !self.stamps.is_empty();
         let decoded_from = (!is_stamped).then_some(sent.bytes);
-        let payload = node.encode_as::<S>(sent.session, &command, decoded_from).map(Into::into);
+        let payload = node.encode_as::<S>(sent.session, &command, decoded_from);
 
         if let Ok(Ok((_, encoded))) = payload.as_deref().map(envelope::open) {
             // A command that enters the log as it was sent has lost no field. That spares the Rust client the check.
@@ -187,6 +204,28 @@ impl Handlers {
             [] => check("/"),
             _ => prefixes.iter().try_for_each(|prefix| check(prefix)),
         })
+    }
+}
+
+fn read_answer<S: StateMachine>(
+    node: &AnyNode,
+    answer: RunAnswer,
+    kinds: &[usize],
+    take: &mut dyn FnMut(EncodedOutcome),
+) {
+    node.count_answer::<S>(&answer, kinds);
+    let encode = |response: &S::Response| guarded("encode_response", || S::encode_response(response)).unwrap_or(None);
+    match answer.outcomes {
+        RunOutcomes::Applied(first, responses) => {
+            for (index, response) in (first..).zip(responses.typed::<Vec<S::Response>>()) {
+                take(Ok((index, encode(response))));
+            }
+        }
+        RunOutcomes::Each(outcomes) => {
+            for outcome in outcomes {
+                take(outcome.map(|(index, response)| (index, encode(response.typed()))));
+            }
+        }
     }
 }
 

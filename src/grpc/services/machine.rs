@@ -12,14 +12,14 @@ use crate::node::{AnyNode, InSession, Untyped};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
-    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, MachineProposeRequest,
+    self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, MachineProposeRequest,
     MachineProposeResponse, MachineReadRequest, MachineReadResponse, MachineSubmitRequest, OpenSessionRequest,
     OpenSessionResponse,
 };
 
 use super::backlog::Query;
 use super::consistency::Wanted;
-use super::handlers::{ClientCommand, Handlers, Origin, Refusal};
+use super::handlers::{Accepted, ClientCommand, Handlers, Origin, Refusal};
 use super::queries::Queries;
 use super::sessions;
 use crate::grpc::deadline::Deadline;
@@ -74,22 +74,45 @@ impl MachineService {
         origin: Origin,
         deadline: Deadline,
     ) -> Result<(Option<InSession>, Encoded), Status> {
-        let failed = |error| sessions::failed(&self.node, error, deadline);
-        let mut session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
+        let session = self.position(caller, request.session, deadline)?;
+        let sent = ClientCommand { caller, session, bytes: &request.command, origin };
+        let (kind, payload) = self.accept_command(sent, request.version, deadline)?;
+        Ok((session, (kind, payload.map(Into::into))))
+    }
+
+    /// The position that a caller means by the one that it has `named`.
+    pub(super) fn position(
+        &self,
+        caller: &Caller,
+        named: Option<proto::InSession>,
+        deadline: Deadline,
+    ) -> Result<Option<InSession>, Status> {
+        let mut session =
+            sessions::position(named).map_err(|error| sessions::failed(&self.node, error.into(), deadline))?;
         if let Some(at) = &mut session {
             self.resolve_session(caller, &mut at.session);
         }
+        Ok(session)
+    }
 
+    /// Checks a command that needs this `version`, and whose position is known.
+    #[inline]
+    pub(super) fn accept_command(
+        &self,
+        sent: ClientCommand<'_>,
+        version: u32,
+        deadline: Deadline,
+    ) -> Result<Accepted, Status> {
+        let failed = |error| sessions::failed(&self.node, error, deadline);
         // This comes before decoding, which an older program would do without the new fields.
-        if request.version > self.reached.load(Ordering::Relaxed) {
-            let version = u16::try_from(request.version).map_err(|_| invalid("version", "must be at most 65535"))?;
-            self.node.check_reached(version).map_err(failed)?;
-            self.reached.fetch_max(request.version, Ordering::Relaxed);
+        if version > self.reached.load(Ordering::Relaxed) {
+            let needed = u16::try_from(version).map_err(|_| invalid("version", "must be at most 65535"))?;
+            self.node.check_reached(needed).map_err(failed)?;
+            self.reached.fetch_max(version, Ordering::Relaxed);
         }
 
-        let sent = ClientCommand { caller, session, bytes: &request.command, origin };
         match self.handlers.accept(&self.node, sent) {
-            Ok(encoded) => Ok((session, encoded)),
+            Ok(accepted) => Ok(accepted),
             Err(Refusal::Invalid(error)) => Err(failed(error.into())),
             // Clients of every release take this code as final, and as proof that nothing was applied.
             Err(Refusal::Denied(why)) => Err(Status::permission_denied(why)),

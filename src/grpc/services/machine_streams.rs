@@ -18,6 +18,7 @@ use super::handlers::Origin;
 use super::inbox::Inbox;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::query_stream::QueryStream;
+use super::run_stream::RunStream;
 use super::sessions;
 use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use super::watch::{self as watching, Watches};
@@ -34,7 +35,7 @@ use crate::grpc::server::metrics::MethodEntry;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
-use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_AFTER_KEY, WATCH_STREAM, founding};
+use crate::grpc::{READ_STREAM, RUN_STREAM, SUBMIT_STREAM, TAKES_RUNS, WATCH_AFTER_KEY, WATCH_STREAM, founding};
 use crate::proto::{MachineSubmitRequest, ReadAt, SubmitItem, machine_streams_server};
 use crate::types::{Incarnation, LogIndex};
 
@@ -75,7 +76,18 @@ impl MachineStreams {
             proposals: Proposals::new(machine.node.clone(), proposer),
             last_session: None,
         };
-        self.0.streams.open(commands, inbox)
+        let mut response = self.0.streams.open(commands, inbox)?;
+        response.metadata_mut().insert(TAKES_RUNS, 1_u16.into());
+        Ok(response)
+    }
+
+    fn submit_runs(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
+        let machine = &self.0.machine;
+        let caller = machine.roles.caller(&request, Role::Writer)?;
+        sessions::check_founding(&machine.node, request.metadata())?;
+        let proposer = Deadline::of(&request).proposer();
+        let inbox = request.into_inner();
+        self.0.streams.open(RunStream::new(Arc::clone(&self.0), inbox.clone(), caller, proposer), inbox)
     }
 
     fn read(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
@@ -120,6 +132,7 @@ impl Service<http::Request<Body>> for MachineStreams {
         let mut grpc = accepting!(Grpc::new(RawCodec), limit);
         let open = match request.uri().path() {
             SUBMIT_STREAM => Self::submit,
+            RUN_STREAM => Self::submit_runs,
             READ_STREAM => Self::read,
             path @ (WATCH_STREAM | WATCH_AFTER_KEY) => {
                 let decode: watching::Decode = if path == WATCH_STREAM { watching::plain } else { watching::after_key };
@@ -257,5 +270,9 @@ impl Calls for CommandStream {
     fn in_window(&self) -> usize {
         // The leader has to see those with long deadlines, or it gives their time to commands that pass them.
         self.in_flight().count - self.proposals.patient
+    }
+
+    fn caller(&self) -> Option<&Caller> {
+        Some(&self.caller)
     }
 }

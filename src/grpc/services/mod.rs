@@ -13,6 +13,7 @@ pub(crate) mod machine_streams;
 pub(crate) mod membership;
 mod queries;
 mod query_stream;
+mod run_stream;
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only a server has rules"))]
 pub(crate) mod session_ids;
 pub(crate) mod sessions;

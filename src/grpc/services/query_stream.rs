@@ -293,4 +293,8 @@ impl Calls for QueryStream {
     fn in_flight(&self) -> InFlight {
         InFlight { count: self.open.len(), bytes: self.bytes }
     }
+
+    fn caller(&self) -> Option<&Caller> {
+        Some(&self.caller)
+    }
 }

@@ -73,7 +73,7 @@ impl OpenCall {
                 data: Some(part.into()),
                 more,
                 at: outcome.at.filter(|_| !more),
-                failure: None,
+                ..CallOutcome::default()
             };
             part.encode_raw(fields.0);
             more
@@ -96,7 +96,17 @@ impl Shared {
         method: &Arc<MethodEntry>,
         outbox: &mut Outbox,
     ) -> Option<I> {
-        let limit = self.max_message;
+        self.admit_within(self.max_message, encoded, method, outbox)
+    }
+
+    /// As [`admit`](Self::admit), for an item that may have `limit` bytes.
+    pub(super) fn admit_within<I: Message + Default>(
+        &self,
+        limit: usize,
+        encoded: &[u8],
+        method: &Arc<MethodEntry>,
+        outbox: &mut Outbox,
+    ) -> Option<I> {
         let refusal = if let Some(closing) = self.streams.refusal() {
             closing
         } else if encoded.len() > limit {

@@ -222,20 +222,31 @@ impl<S: StateMachine> RaftNode<S> {
         open: &Range<usize>,
         replies: &mut Replies<S::Response>,
     ) -> usize {
-        let metrics = &self.context().proposal_metrics;
-        let kinds = encoded.kinds[answer.first..].iter().copied();
+        self.count_answer::<S>(&answer, &encoded.kinds[answer.first..]);
         let nth = answer.first - open.start;
         match answer.outcomes {
+            RunOutcomes::Applied(_, responses) => replies.put_responses(nth, responses.into_typed()),
+            RunOutcomes::Each(outcomes) => {
+                let typed = outcomes.into_iter().map(|outcome| outcome.map(|(_, response)| response.into_typed()));
+                replies.put(nth, typed)
+            }
+        }
+    }
+}
+
+impl<S> RaftNode<S> {
+    /// Counts the outcomes of commands with these kinds for the metrics. `T` is the node's state machine.
+    pub(crate) fn count_answer<T: StateMachine>(&self, answer: &RunAnswer, kinds: &[usize]) {
+        let metrics = &self.context().proposal_metrics;
+        let kinds = kinds.iter().copied();
+        match &answer.outcomes {
             RunOutcomes::Applied(_, responses) => {
-                let responses: Vec<S::Response> = responses.into_typed();
-                metrics.finish_run_as(&answer.timer, kinds.zip(responses.iter().map(Ok)), S::response_kind);
-                replies.put_responses(nth, responses)
+                let responses = responses.typed::<Vec<T::Response>>().iter().map(Ok);
+                metrics.finish_run_as(&answer.timer, kinds.zip(responses), T::response_kind);
             }
             RunOutcomes::Each(outcomes) => {
                 let results = outcomes.iter().map(|outcome| outcome.as_ref().map(|(_, response)| response));
                 metrics.finish_run(&answer.timer, kinds.zip(results));
-                let typed = outcomes.into_iter().map(|outcome| outcome.map(|(_, response)| response.into_typed()));
-                replies.put(nth, typed)
             }
         }
     }

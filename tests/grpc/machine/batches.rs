@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conveyor_raft::client::{ClientError, ClientOptions, TypedClient};
-use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
+use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket};
 use conveyor_raft::proto::{
-    CallOutcome, CallOutcomes, Certainty, Invalid, NotAppended, OpenSessionResponse, ReadAt, StatusResponse,
-    SubmitItem, SubmitItems,
+    CallOutcome, CallOutcomes, Certainty, Invalid, OpenSessionResponse, OutcomeUnknown, ReadAt, RunItem, RunItems,
+    RunPart, StatusResponse, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
@@ -20,17 +20,17 @@ use tokio::time::sleep;
 use crate::client::replies::item_outcome;
 use crate::common::rest::watched;
 use crate::common::waiting_guard;
-use crate::support::scripted::{Call, Scripted, with_detail};
+use crate::support::scripted::{Call, Scripted, in_time, with_detail};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counts its commands.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-struct Counter {
-    count: u64,
+pub(super) struct Counter {
+    pub(super) count: u64,
     /// Nothing is applied while a test holds this.
     #[serde(skip)]
-    gate: Arc<Mutex<()>>,
+    pub(super) gate: Arc<Mutex<()>>,
 }
 
 impl SerdeStateMachine for Counter {
@@ -44,7 +44,7 @@ impl SerdeStateMachine for Counter {
     }
 }
 
-type Machine = InMemory<Counter>;
+pub(super) type Machine = InMemory<Counter>;
 type Client = TypedClient<Machine>;
 
 struct Service {
@@ -155,6 +155,25 @@ async fn an_oversized_command_is_invalid_wherever_it_stands() {
     assert_eq!(service.stop().await, 3);
 }
 
+#[tokio::test]
+async fn long_batches_get_all_their_responses_in_order_on_shared_streams_and_their_own() {
+    let _guard = waiting_guard();
+    let service = Service::start(100).await;
+    let client = service.client(TIMEOUT);
+    let batch = commands(3000);
+    let outcomes = join_all((0..4).map(|_| client.propose_batch(&batch))).await;
+
+    let mut all = Vec::new();
+    for outcomes in outcomes {
+        let outcomes = outcomes.expect("applied");
+        assert!(outcomes.is_sorted());
+        all.extend(outcomes);
+    }
+    all.sort();
+    assert!(all.into_iter().eq((1..=12_000).map(Some)));
+    assert_eq!(service.stop().await, 12_000);
+}
+
 async fn open_session(nodes: &mut Scripted, session: u64) {
     nodes.call("OpenSession").await.send(&OpenSessionResponse { session });
 }
@@ -221,47 +240,154 @@ async fn a_batch_outlasts_its_deadline_only_while_the_node_applies_its_backlog()
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_batches_share_a_stream_in_order_until_one_fails() {
+async fn a_batch_asks_again_whether_an_overloaded_node_applies_its_backlog() {
+    let mut nodes = Scripted::start(1);
+    let client = Client::new(ClientOptions { deadline: Duration::from_secs(2), ..nodes.options() }).expect("a client");
+    let batch = commands(2);
+    let (result, _open) = join!(client.propose_batch(&batch), async {
+        open_session(&mut nodes, 1).await;
+        let (mut first, items) = stream(&mut nodes).await;
+        apply(&mut first, &items[..1]);
+        drop(first);
+
+        let mut unanswered = Vec::new();
+        let mut statuses = 0;
+        while statuses < 2 {
+            let call = in_time("a call", nodes.any_call()).await;
+            statuses += usize::from(call.method() == "Status");
+            unanswered.push(call);
+        }
+        let mut second = unanswered.pop().expect("a call");
+        second.send(&StatusResponse { applied_index: 8, ..Default::default() });
+        drop(second);
+        let (mut call, items) = stream_among_probes(&mut nodes).await;
+        apply(&mut call, &items);
+        unanswered
+    });
+    assert_eq!(result.expect("applied"), [Some(1); 2]);
+}
+
+/// As [`stream`], while the client may also probe the node.
+async fn stream_among_probes(nodes: &mut Scripted) -> (Call, Vec<SubmitItem>) {
+    loop {
+        let mut call = in_time("a stream", nodes.any_call()).await;
+        if call.method() == "Submit" {
+            let items = call.read::<SubmitItems>().await.items;
+            return (call, items);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_keeps_the_responses_of_an_attempt_that_it_gives_up() {
+    let mut nodes = Scripted::start(1);
+    let client = Client::new(ClientOptions { deadline: Duration::from_secs(20), ..nodes.options() }).expect("a client");
+    let batch = commands(3);
+    let (result, _overdue) = join!(client.propose_batch(&batch), async {
+        open_session(&mut nodes, 1).await;
+        let (mut overdue, items) = stream(&mut nodes).await;
+        apply(&mut overdue, &items[..2]);
+        sleep(Duration::from_millis(20)).await;
+        nodes.freeze_connections_of(&overdue);
+
+        let (mut hedged, items) = stream_among_probes(&mut nodes).await;
+        let unknown = with_detail(Code::Unknown, &OutcomeUnknown::default());
+        let outcomes = items.iter().map(|item| item_outcome(item.id, Err(unknown.clone()))).collect();
+        hedged.send(&CallOutcomes { outcomes });
+        drop(hedged);
+
+        let (mut last, rest) = stream_among_probes(&mut nodes).await;
+        assert_eq!(rest[0].session.map(|at| at.seq), items[2].session.map(|at| at.seq));
+        apply(&mut last, &rest);
+        overdue
+    });
+    assert_eq!(result.expect("applied"), [Some(1); 3]);
+}
+
+/// Takes a batch's first round as items, and tells the client that the node takes runs.
+async fn offer_runs(nodes: &mut Scripted) {
+    open_session(nodes, 1).await;
+    let (mut call, items) = stream(nodes).await;
+    call.offer_runs();
+    apply(&mut call, &items);
+}
+
+async fn next_run(call: &mut Call) -> RunItem {
+    call.read::<RunItems>().await.items.remove(0)
+}
+
+fn apply_part(call: &mut Call, run: &RunItem, commands: std::ops::Range<usize>, batch_window: u32) {
+    let count = commands.len();
+    let last = commands.end == run.lengths.len();
+    let part =
+        RunPart { first: commands.start as u32, count: count as u32, lengths: vec![1; count], last, batch_window };
+    let outcome = CallOutcome { run: Some(part), ..item_outcome(run.id, Ok(vec![1; count])) };
+    call.send(&CallOutcomes { outcomes: vec![outcome] });
+}
+
+#[tokio::test(start_paused = true)]
+async fn rounds_go_as_runs_that_grow_as_the_node_allows_and_as_items_where_runs_are_refused() {
+    let mut nodes = Scripted::start(1);
+    let client = Client::from(nodes.client());
+    let batch = commands(256 + 256 + 300 + 256);
+    let (result, ()) = join!(client.propose_batch(&batch), async {
+        offer_runs(&mut nodes).await;
+        for (count, batch_window) in [(256, 300), (300, 0)] {
+            let mut call = nodes.call("SubmitRuns").await;
+            let run = next_run(&mut call).await;
+            assert_eq!(run.lengths.len(), count);
+            apply_part(&mut call, &run, 0..100, 0);
+            apply_part(&mut call, &run, 100..count, batch_window);
+        }
+
+        nodes.call("SubmitRuns").await.fail(Status::unimplemented(""));
+        let (mut call, items) = stream(&mut nodes).await;
+        assert_eq!(items.len(), 256);
+        apply(&mut call, &items);
+    });
+    assert_eq!(result.expect("applied"), vec![Some(1); batch.len()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_on_a_shared_stream_keeps_the_outcomes_that_it_has_when_the_stream_is_cut() {
     let mut nodes = Scripted::start(1);
     let client = Client::from(nodes.client());
     let begin = || {
         let client = client.clone();
         tokio::spawn(async move { client.propose_batch(&commands(2)).await.expect("applied") })
     };
+    let first = begin();
+    offer_runs(&mut nodes).await;
+    first.await.expect("no panic");
 
-    // The first batch is alone, and the second opens the shared stream without waiting for it.
+    // The first run is alone, and the second opens the shared stream without waiting for it.
     let mut batches = vec![begin()];
-    open_session(&mut nodes, 1).await;
-    let mut own = vec![stream(&mut nodes).await];
+    let alone = nodes.call("SubmitRuns").await;
     batches.push(begin());
     open_session(&mut nodes, 2).await;
-    let mut calls = [nodes.call("Submit").await, nodes.call("Submit").await];
+    let mut calls = [nodes.call("SubmitRuns").await, nodes.call("SubmitRuns").await];
     calls.sort_by_key(|call| call.headers.contains_key("grpc-timeout"));
-    let [mut shared, mut second] = calls;
-    let items = second.read::<SubmitItems>().await.items;
-    own.push((second, items));
+    let [mut shared, second] = calls;
     shared.accept_with_founding();
     sleep(Duration::from_millis(20)).await;
 
-    let third = begin();
+    batches.push(begin());
     open_session(&mut nodes, 3).await;
-    let items = shared.read::<SubmitItems>().await.items;
-    assert!(items.len() == 2 && items.iter().all(|item| !item.unordered));
-    apply(&mut shared, &items);
-    third.await.expect("no panic");
+    let run = next_run(&mut shared).await;
+    apply_part(&mut shared, &run, 0..1, 0);
+    sleep(Duration::from_millis(20)).await;
+    shared.fail(Status::unavailable("cut"));
 
-    // The node refuses all later ordered items, so the repeat and the next batch take streams of their own.
-    batches.push(begin());
-    let refusal = with_detail(Code::DeadlineExceeded, &NotAppended::default());
-    let items = shared.read::<SubmitItems>().await.items;
-    let outcomes = items.iter().map(|item| item_outcome(item.id, Err(refusal.clone()))).collect();
-    shared.send(&CallOutcomes { outcomes });
-    own.push(stream(&mut nodes).await);
-    batches.push(begin());
-    open_session(&mut nodes, 4).await;
-    own.push(stream(&mut nodes).await);
+    let mut repeat = nodes.call("SubmitRuns").await;
+    let rest = next_run(&mut repeat).await;
+    assert_eq!(rest.session.map(|at| at.seq), run.session.map(|at| at.seq + 1));
+    apply_part(&mut repeat, &rest, 0..1, 0);
+    drop(repeat);
 
-    own.into_iter().for_each(|(mut call, items)| apply(&mut call, &items));
+    for mut call in [alone, second] {
+        let run = next_run(&mut call).await;
+        apply_part(&mut call, &run, 0..2, 0);
+    }
     for batch in batches {
         assert_eq!(batch.await.expect("no panic"), [Some(1); 2]);
     }

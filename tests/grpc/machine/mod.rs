@@ -6,6 +6,8 @@ mod batches;
 mod budget;
 #[cfg(feature = "testing")]
 pub(super) mod commands;
+#[cfg(feature = "testing")]
+mod runs;
 #[cfg(feature = "cli")]
 pub(super) mod service;
 #[cfg(feature = "testing")]

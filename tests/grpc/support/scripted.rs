@@ -135,6 +135,18 @@ impl Call {
         let mut head = Status::ok("");
         let founding = "07".repeat(16).parse().expect("ASCII");
         head.metadata_mut().insert("conveyor-raft-founding", founding);
+        self.begin_response(head);
+    }
+
+    /// Begins the response as a node does that takes runs.
+    #[cfg(feature = "testing")]
+    pub(crate) fn offer_runs(&mut self) {
+        let mut head = Status::ok("");
+        head.metadata_mut().insert("conveyor-raft-runs", 1_u16.into());
+        self.begin_response(head);
+    }
+
+    fn begin_response(&mut self, head: Status) {
         let refusal = self.refusal.take().expect("the response has not begun");
         refusal.send(head).expect("the caller is there");
     }

@@ -11,6 +11,7 @@
 
 pub(crate) mod command_window;
 pub(super) mod delay;
+pub(crate) mod names;
 pub(super) mod stream_limit;
 pub(super) mod tally;
 pub(crate) mod turns;
@@ -32,6 +33,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument;
 
 use self::delay::{MAX_DELAY, Meter};
+use self::names::{Name, Names};
 use self::tally::Tally;
 use self::turns::{CALL_WORK, Class, QUIET_CREDIT, Turns, Waiter};
 use crate::concurrency::lock;
@@ -67,6 +69,7 @@ const LOGGED_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Overload {
     pub(super) meter: Arc<Meter>,
+    pub(super) names: Names,
     /// The calls that wait for a turn on all connections.
     waiting_calls: Tally,
     /// The connections that have not begun HTTP/2.
@@ -97,6 +100,7 @@ impl Overload {
         let workers = Handle::current().metrics().num_workers();
         Arc::new(Self {
             meter: Arc::new(Meter::new(workers as u32)),
+            names: Names::default(),
             waiting_calls: Tally::default(),
             handshakes: Tally::default(),
             begun: AtomicU64::new(0),
@@ -248,6 +252,8 @@ impl Overload {
 pub(crate) struct Flow {
     pub(super) overload: Arc<Overload>,
     class: Class,
+    /// That of its caller.
+    pub(super) name: Option<Arc<Name>>,
     /// The virtual time at which the work of its last turn ends. While it waits, this is the start time of its next
     /// turn. It never falls.
     finish: u64,
@@ -269,6 +275,7 @@ impl Flow {
         Self {
             overload: Arc::clone(overload),
             class,
+            name: None,
             finish: 0,
             begun: 0,
             weight: 1,
@@ -334,7 +341,14 @@ impl Flow {
             is_busy: self.is_busy,
             turn,
         };
-        self.finish = waiters.turns.push(self.class, self.finish, waiter);
+        // A quiet flow passes the busy ones of its own name too.
+        let name = self.name.as_ref().filter(|_| self.is_busy);
+        let earliest = name.map_or(0, |name| name.earliest_turn());
+        let work = waiter.work;
+        self.finish = waiters.turns.push(self.class, self.finish.max(earliest), waiter);
+        if let Some(name) = name {
+            name.note_turn(self.finish + work);
+        }
 
         // The share falls at once. While a new flood is being read, the regulator may not run for seconds.
         if !self.overload.is_limiting() && self.overload.waiting_calls.total() >= CROWD_CALLS {
@@ -490,6 +504,32 @@ mod tests {
             overload.give_turns(LEAST_BATCH);
         }
         begun
+    }
+
+    #[tokio::test]
+    async fn a_name_gets_no_more_turns_for_fifty_flows_than_another_for_four() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let mut context = Context::from_waker(Waker::noop());
+        let new_flow = |nth: usize| {
+            let name = overload.names.writer(if nth < 50 { "many" } else { "few" });
+            Flow { name: Some(name), ..Flow::new(&overload, Class::Fair) }
+        };
+        let mut flows = Vec::from_iter((0..54).map(new_flow));
+
+        let mut turns = [0_usize; 2];
+        for _ in 0..200 {
+            // Tokio lets a task take only 128 turns from its channels before it yields.
+            yield_now().await;
+            for (nth, flow) in flows.iter_mut().enumerate() {
+                while let Poll::Ready(Some(calls)) = flow.poll_turn(&mut context, 64) {
+                    flow.charge(CALL_WORK * calls as u64);
+                    turns[usize::from(nth >= 50)] += 1;
+                }
+            }
+            overload.give_turns(LEAST_BATCH);
+        }
+        assert!(turns[0] > 100 && turns[0].abs_diff(turns[1]) <= turns[0] / 10, "{turns:?}");
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //!
 //! * Calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the fewest
 //!   calls is next. A quiet client therefore passes all that flood the node. A flow with many callers, such as a
-//!   gateway, has a higher [weight](FairQueue::weight).
+//!   gateway, has a higher [weight](FairQueue::weight). The busy flows of one [name](super::names) count as one.
 //! * Urgent calls have such a queue of their own, and get a larger part.
 //! * TLS handshakes are served newest first. The oldest client is the most likely to give up before its handshake ends.
 

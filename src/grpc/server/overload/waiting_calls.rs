@@ -12,6 +12,7 @@ use tonic::Status;
 use tonic::codegen::http::Request;
 
 use super::delay::Reading;
+use super::names::Name;
 use super::tally::Tally;
 use super::turns::{CALL_WORK, Class};
 use super::{Flow, Overload};
@@ -74,6 +75,12 @@ impl<'a> WaitingCalls<'a> {
             routed,
         };
         Self { urgent: lane(Class::Urgent), others: lane(Class::Fair), are_all_urgent }
+    }
+
+    /// Has the calls take their turns under the name of their caller.
+    pub(crate) fn named(mut self, name: Option<Arc<Name>>) -> Self {
+        self.others.flow.name = name;
+        self
     }
 
     pub(crate) fn len(&self) -> usize {
