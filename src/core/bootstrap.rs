@@ -46,8 +46,7 @@ impl RaftCore {
         !self.is_blank() && self.log.last() == LogId::new(BOOTSTRAP_TERM, 1) && self.hard.term == BOOTSTRAP_TERM
     }
 
-    /// Keeps this node out of every founding for this reason, or lets it take part.
-    pub(crate) fn set_abstention(&mut self, why: Option<String>) {
+    pub(super) fn abstain(&mut self, why: Option<String>) {
         if why.is_none() {
             self.last_advice.take_if(|(kind, _)| *kind == AdviceKind::LeftOut);
         }
@@ -130,12 +129,12 @@ impl RaftCore {
             replica: self.me,
             peer_address: self.bootstrap.members.peer_address.clone(),
             client_endpoint: self.bootstrap.members.client_endpoint.clone(),
-            features: self.features,
+            features: self.settings.features,
             priority: 0,
         });
 
         // The founders may run different releases.
-        let mut common = Versions::unpack(self.features.1);
+        let mut common = Versions::unpack(self.settings.features.1);
         for member in &mut members {
             let newest = Versions::unpack(member.features.1);
             common = common.lowest(newest);
@@ -227,7 +226,7 @@ impl RaftCore {
 
     fn blank_members(&mut self, now: Micros, out: &mut Vec<Output>) -> Option<Vec<MemberInfo>> {
         let mut members = Vec::new();
-        let lowest = self.features.0;
+        let lowest = self.settings.features.0;
         for node in &self.bootstrap.members.others {
             let peer = self.peers.get(node).filter(|peer| peer.control.is_some())?;
             let replica = peer.answered?;

@@ -66,8 +66,6 @@ pub(super) struct Digests {
     /// Digests of the other members, as leader.
     others: BTreeMap<LogIndex, BTreeMap<ReplicaId, u128>>,
     disagreement: Option<Disagreement>,
-    /// See [`digests_conflict`].
-    tag: u128,
 }
 
 impl Digests {
@@ -103,11 +101,6 @@ impl Digests {
 }
 
 impl RaftCore {
-    /// Sets the bits of a digest that name the program which made it.
-    pub(crate) fn set_digest_tag(&mut self, tag: u128) {
-        self.digests.tag = tag;
-    }
-
     /// The highest index at which a quorum is known to have the same digest, or 0.
     pub(crate) fn agreed_digest_index(&self) -> LogIndex {
         self.digests.agreed().0
@@ -168,7 +161,8 @@ impl RaftCore {
             .iter()
             .map(|(_, digest)| *digest)
             .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
-        let conflicts = |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, self.digests.tag));
+        let conflicts =
+            |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, self.settings.digest_tag));
         let differ = known.iter().any(|&(_, digest)| conflicts(digest) && self.is_binding(index, digest));
 
         match right {
@@ -192,7 +186,7 @@ impl RaftCore {
 
     /// Whether the cluster had reached, at `index`, the version of the program that made this digest.
     pub(crate) fn is_binding(&self, index: LogIndex, digest: u128) -> bool {
-        let tag = self.digests.tag;
+        let tag = self.settings.digest_tag;
         // The tag is the version minus 1.
         digest & tag == 0 || (digest & tag) >> tag.trailing_zeros() < self.version_at(index).unwrap_or(1).into()
     }
@@ -202,7 +196,7 @@ impl RaftCore {
         let mut own = self.digests.own.0.iter().rev();
         let newest = own.find_map(|&(index, own)| Some((index, own, other(index)?)));
         newest.is_some_and(|(index, own, other)| {
-            (own ^ other) & !self.digests.tag != 0
+            (own ^ other) & !self.settings.digest_tag != 0
                 && !(self.is_binding(index, own) && self.is_binding(index, other))
                 && self.version_at(index) == self.version_at(self.commit())
         })
@@ -227,7 +221,7 @@ impl RaftCore {
         let (Some(own), Some(agreed)) = (own, agreed) else {
             return;
         };
-        if !digests_conflict(own, agreed, self.digests.tag) || self.failed {
+        if !digests_conflict(own, agreed, self.settings.digest_tag) || self.failed {
             return;
         }
         out.push(Output::Event(Event::Diverged { index, own, agreed }));

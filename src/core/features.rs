@@ -218,17 +218,12 @@ impl Configuration {
 impl RaftCore {
     /// The packed [`Support`] of this node.
     pub(crate) fn packed_support(&self) -> u32 {
-        self.features.1
+        self.settings.features.1
     }
 
     /// The packed [`Versions`] of the configuration in force; 0 without one.
     pub(crate) fn feature_level(&self) -> u32 {
         self.configuration().map_or(0, |configuration| configuration.feature_level)
-    }
-
-    /// Sets the lowest feature level of this node, and its packed [`Support`].
-    pub(crate) fn set_features(&mut self, features: (u32, u32)) {
-        self.features = features;
     }
 
     /// What each member supports, if it is connected.
@@ -239,7 +234,7 @@ impl RaftCore {
 
     fn support_of(&self, who: ReplicaId) -> Option<Support> {
         if who == self.me {
-            return Some(Support::unpack(self.features.1));
+            return Some(Support::unpack(self.settings.features.1));
         }
         let peer = self.counted_peer(who).filter(|peer| peer.control.is_some());
         peer.map(|peer| Support::unpack(peer.hello.knows_level))
@@ -247,7 +242,7 @@ impl RaftCore {
 
     /// What all members support, and whether any holds upgrades. It is unknown while one is not connected.
     fn common_support(&self) -> Option<Support> {
-        let mut all = Support::unpack(self.features.1);
+        let mut all = Support::unpack(self.settings.features.1);
         for (_, one) in self.support() {
             let one = one?;
             all.newest = all.newest.lowest(one.newest);
@@ -289,7 +284,7 @@ impl RaftCore {
 
     /// Returns `current` at newer versions, if it can rise without an operator.
     pub(super) fn raised(&self, now: Micros, current: &Configuration) -> Option<Configuration> {
-        if current.versions() == Versions::unpack(self.features.1) {
+        if current.versions() == Versions::unpack(self.settings.features.1) {
             return None;
         }
         let all = self.proven_support(now)?;

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::interface::{Fitness, Slowness};
 use super::peer::Peer;
 use super::priority::{MAX_DOUBLINGS, PROVEN_TIMEOUTS, SETTLE_TIMEOUTS};
 use super::{Output, RaftCore, ReplicaState};
@@ -38,26 +39,6 @@ pub(crate) enum HandoverReason {
     Priority,
 }
 
-/// What the driver has measured of this node's speed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slowness {
-    #[default]
-    None,
-    /// There are signs, but too few or too old for a warning.
-    Suspected,
-    Slow,
-    /// The node is slow, and has been so while it led and commands arrived.
-    DelaysCommands,
-}
-
-/// What a voter says about itself as a future leader. Elections and requested transfers ignore it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fitness {
-    /// The node's priority is not to bring it the lead at present.
-    pub(crate) declines: bool,
-    pub(crate) is_slow: bool,
-}
-
 /// The series of handovers for one reason, and the wait until the next.
 #[derive(Clone, Debug, Default)]
 struct Cooldown {
@@ -82,9 +63,7 @@ impl Cooldown {
 /// The state of a replica's decisions to hand over.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Handover {
-    /// The user wants a slow leader to hand over.
-    when_slow: bool,
-    slowness: Slowness,
+    pub(super) slowness: Slowness,
     after_slowness: Cooldown,
     after_stall: Cooldown,
     term: InTerm,
@@ -122,7 +101,7 @@ impl Handover {
     fn is_due_for_slowness(&self, now: Micros) -> bool {
         let retries = (1..SLOW_ATTEMPTS).contains(&self.term.slow_attempts);
         let may = now >= self.after_slowness.until || retries;
-        self.when_slow && self.slowness == Slowness::DelaysCommands && may
+        self.slowness == Slowness::DelaysCommands && may
     }
 
     /// The cooldown runs from the attempt, since a target may take over after the transfer has timed out.
@@ -177,7 +156,8 @@ impl RaftCore {
             return Some((HandoverReason::NoRoom, to));
         }
 
-        if self.handover.is_due_for_slowness(now)
+        if self.settings.hand_over_when_slow
+            && self.handover.is_due_for_slowness(now)
             && self.settled_configuration().is_some()
             && let Some(to) = self.faster_voter(now)
         {
@@ -280,7 +260,7 @@ impl RaftCore {
 
     /// Whether its priority may bring this voter the lead. Only a leader that avoids slow nodes waits for its answer.
     pub(super) fn priority_counts(&self, now: Micros, node: NodeId) -> bool {
-        let avoids_slow = self.handover.when_slow;
+        let avoids_slow = self.settings.hand_over_when_slow;
         match self.handover.fitness_of(now, node) {
             Some(fitness) => !(fitness.declines || avoids_slow && fitness.is_slow),
             None => !avoids_slow,
@@ -292,36 +272,31 @@ impl RaftCore {
         let own = &self.handover;
         let cools_down = now < own.after_slowness.until.max(own.after_stall.until);
         Fitness {
-            declines: cools_down || self.importing().is_some() || own.when_slow && own.slowness >= Slowness::Suspected,
+            declines: cools_down || self.importing().is_some() || self.may_leave_for_slowness(),
             is_slow: own.slowness >= Slowness::Slow,
         }
     }
 
-    /// Whether a decision of this leader may soon depend on that voter's [`Fitness`].
-    pub(crate) fn wants_fitness_of(&self, node: NodeId) -> bool {
-        let may_leave = self.handover.when_slow && self.handover.slowness >= Slowness::Suspected;
-        may_leave || self.preferred_voters().any(|(_, who)| who.node == node)
+    fn may_leave_for_slowness(&self) -> bool {
+        self.settings.hand_over_when_slow && self.handover.slowness >= Slowness::Suspected
     }
 
-    pub(crate) fn note_fitness(&mut self, now: Micros, node: NodeId, fitness: Fitness) {
+    /// Whether a decision of this leader may soon depend on that voter's [`Fitness`].
+    pub(crate) fn wants_fitness_of(&self, node: NodeId) -> bool {
+        self.may_leave_for_slowness() || self.preferred_voters().any(|(_, who)| who.node == node)
+    }
+
+    pub(super) fn note_fitness(&mut self, now: Micros, node: NodeId, fitness: Fitness) {
         let report = (fitness, now + REPORT_LIFETIME);
         self.handover.term.fitness.insert(node, report);
     }
 
-    pub(crate) fn note_room(&mut self, now: Micros, node: NodeId, has_room: bool) {
+    pub(super) fn note_room(&mut self, now: Micros, node: NodeId, has_room: bool) {
         let until = if has_room { now + REPORT_LIFETIME } else { 0 };
         self.handover.term.room_until.insert(node, until);
     }
 
-    pub(crate) fn set_slowness(&mut self, slowness: Slowness) {
-        self.handover.slowness = slowness;
-    }
-
-    pub(crate) fn set_hand_over_when_slow(&mut self, wanted: bool) {
-        self.handover.when_slow = wanted;
-    }
-
     pub(crate) fn hands_over_when_slow(&self) -> bool {
-        self.handover.when_slow
+        self.settings.hand_over_when_slow
     }
 }

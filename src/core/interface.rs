@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::change::Change;
-use super::configuration::Configuration;
+use super::configuration::{Configuration, FEATURES};
 use super::message::{AppendEntries, Class, Message, SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::types::{AdviceKind, HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
@@ -28,6 +28,30 @@ pub struct Settings {
     pub lease_drift_ppm: Option<u32>,
     /// Seed of the election timeouts. It must differ between nodes, or votes split.
     pub seed: u64,
+    /// The lowest feature level of this release, and the newest versions of this node, packed as in its hello.
+    pub features: (u32, u32),
+    /// The bits of a digest that name the program which made it.
+    pub digest_tag: u128,
+    /// Whether a leader hands over once its [`Slowness`] delays commands.
+    pub hand_over_when_slow: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            election_timeout_min: 150_000,
+            election_timeout_max: 300_000,
+            heartbeat_interval: 50_000,
+            max_inflight_bytes: 1 << 20,
+            max_inflight_appends: 64,
+            max_append_bytes: 1 << 18,
+            lease_drift_ppm: None,
+            seed: 1,
+            features: FEATURES,
+            digest_tag: 0,
+            hand_over_when_slow: false,
+        }
+    }
 }
 
 /// The content of the log when the node opened it.
@@ -192,6 +216,17 @@ pub enum Input {
     /// Whether the log lacks room even for the entries that the core itself appends: the disk is full, or
     /// the next segment is not ready. Report it before the input that it matters to.
     NoRoom(bool),
+    /// Whether the log cannot take the commands of clients. Such a replica still campaigns if there is no leader, so
+    /// that reads go on while all disks are full.
+    OutOfRoom(bool),
+    /// The driver has measured this node's speed.
+    Slowness(Slowness),
+    /// This voter has said whether its log has room.
+    RoomOf(NodeId, bool),
+    /// This voter has said how fit it is to lead.
+    FitnessOf(NodeId, Fitness),
+    /// Keeps this node out of every founding for this reason, or lets it take part.
+    Abstain(Option<String>),
     /// Events about snapshots.
     Snapshot(SnapshotInput),
     /// The state machine has applied this far.
@@ -218,6 +253,28 @@ pub enum Input {
         /// The reason.
         reason: String,
     },
+}
+
+/// What the driver has measured of this node's speed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Slowness {
+    /// There is no sign of slowness.
+    #[default]
+    None,
+    /// There are signs, but too few or too old for a warning.
+    Suspected,
+    /// The signs are enough for a warning.
+    Slow,
+    /// The node is slow, and has been so while it led and commands arrived.
+    DelaysCommands,
+}
+
+/// What a voter says about itself as a future leader. Elections and requested transfers ignore it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Fitness {
+    /// The node's priority is not to bring it the lead at present.
+    pub(crate) declines: bool,
+    pub(crate) is_slow: bool,
 }
 
 /// Identifies a snapshot.

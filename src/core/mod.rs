@@ -24,19 +24,9 @@
 //! use conveyor_raft::core::{BootstrapMembers, Input, Output, RaftCore, Recovered, Settings};
 //! use conveyor_raft::types::{Incarnation, ReplicaId};
 //!
-//! let settings = Settings {
-//!     election_timeout_min: 150_000,
-//!     election_timeout_max: 300_000,
-//!     heartbeat_interval: 50_000,
-//!     max_inflight_bytes: 1 << 20,
-//!     max_inflight_appends: 64,
-//!     max_append_bytes: 1 << 18,
-//!     lease_drift_ppm: None,
-//!     seed: 1,
-//! };
 //! let me = ReplicaId::new(1, Incarnation([1; 16]));
 //! let members = BootstrapMembers { single: true, ..Default::default() };
-//! let mut core = RaftCore::new(me, settings, Recovered::default(), members, 0);
+//! let mut core = RaftCore::new(me, Settings::default(), Recovered::default(), members, 0);
 //!
 //! // A cluster of one: entry 1 is its configuration, entry 2 opens the term, entry 3 is ours.
 //! let mut log = Vec::new();
@@ -121,8 +111,8 @@ use std::sync::Arc;
 pub use change::Change;
 pub use configuration::{Configuration, ConfigurationError, MemberInfo, Promotion};
 pub use interface::{
-    AppendSource, BootstrapMembers, ChangeError, EntrySummary, Event, Input, Output, PeerHello, Persist, Recovered,
-    Settings, SnapshotInput, SnapshotMark, TransferError,
+    AppendSource, BootstrapMembers, ChangeError, EntrySummary, Event, Fitness, Input, Output, PeerHello, Persist,
+    Recovered, Settings, Slowness, SnapshotInput, SnapshotMark, TransferError,
 };
 pub use message::*;
 
@@ -138,7 +128,7 @@ pub(crate) use digests::digests_conflict;
 use election::Campaign;
 pub(crate) use features::{Support, Unproven, Unsupported, Versions, join_offer, split_offer};
 use handover::Handover;
-pub(crate) use handover::{Fitness, SLOW_COOLDOWN, Slowness};
+pub(crate) use handover::SLOW_COOLDOWN;
 pub(crate) use observation::Sending;
 use peer::Peer;
 use priority::Takeovers;
@@ -277,8 +267,6 @@ pub struct RaftCore {
     out_of_room: bool,
     /// The state machine stopped at this entry. It is never cleared, and the replica still votes and stores entries.
     quarantined: Option<LogIndex>,
-    /// The lowest feature level of this release, and the packed [`Support`] of this node. It is set at the start.
-    features: (u32, u32),
     /// Once it is set it stays so, and `step` ignores every input.
     failed: bool,
 }
@@ -340,7 +328,6 @@ impl RaftCore {
             lacks_reserve: false,
             out_of_room: false,
             quarantined: None,
-            features: FEATURES,
             failed: false,
             settings,
         };
@@ -361,6 +348,12 @@ impl RaftCore {
         if self.is_log_committed_alone() {
             self.commit = self.log.last().index;
         }
+    }
+
+    /// Lets a test change a running replica, as a restart with other settings would.
+    #[cfg(test)]
+    pub(crate) fn settings_mut(&mut self) -> &mut Settings {
+        &mut self.settings
     }
 
     /// Whether this node is the only voter, and no other leader can ever replace an entry of its log.
@@ -409,6 +402,11 @@ impl RaftCore {
             Input::Change { expected, changes } => self.change(now, expected, &changes, out),
             Input::DiskStalls(stalls) => self.on_disk_stalls(now, stalls, out),
             Input::NoRoom(lacks) => self.lacks_reserve = lacks,
+            Input::OutOfRoom(is_out) => self.out_of_room = is_out,
+            Input::Slowness(slowness) => self.handover.slowness = slowness,
+            Input::RoomOf(node, has_room) => self.note_room(now, node, has_room),
+            Input::FitnessOf(node, fitness) => self.note_fitness(now, node, fitness),
+            Input::Abstain(why) => self.abstain(why),
             Input::Snapshot(input) => self.on_snapshot_input(input, out),
             Input::Applied { index } => self.on_applied(index),
             Input::Digest { index, digest } => self.note_digest(now, index, digest, out),

@@ -108,12 +108,6 @@ impl RaftCore {
         self.transfer.reason
     }
 
-    /// Records whether the log cannot take the commands of clients. Such a replica still campaigns if there is no
-    /// leader, so that reads go on while all disks are full.
-    pub(crate) fn set_out_of_room(&mut self, out_of_room: bool) {
-        self.out_of_room = out_of_room;
-    }
-
     /// Whether the log cannot take the commands of clients.
     pub(crate) fn is_out_of_room(&self) -> bool {
         self.out_of_room

@@ -165,8 +165,7 @@ enum Cause<'a> {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn new(parts: Parts<M, N>) -> Self {
-        let Parts { mut core, log, network, apply, context, local_facts, has_fixed_address, listed, snapshots } = parts;
-        core.set_hand_over_when_slow(context.options.hand_over_when_slow);
+        let Parts { core, log, network, apply, context, local_facts, has_fixed_address, listed, snapshots } = parts;
         context.declare_budgets();
         context.set_commit(core.commit());
         let proposals = Proposals::new(&context.options.budgets);
@@ -213,7 +212,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         driver.log_time.advance_to(driver.context.options.advanced_us);
         driver.health.incidents.start(&driver.core, driver.context.links.clone());
         driver.carry_out_all(now);
-        driver.core.set_digest_tag(driver.context.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
         driver.check_own_address();
         driver.dial();

@@ -22,7 +22,6 @@ use crate::node::driver::invariants::DriverObserver;
 use crate::node::driver::{ApplySink, Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Queues, Request};
 use crate::node::options::NodeOptions;
-use crate::node::start::launch::settings;
 use crate::node::start::one_thread::{identity, log_sink, simulated_context};
 use crate::node::start::restore::{Restored, restore_replica};
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
@@ -394,9 +393,8 @@ impl NodeParts {
             others.iter().map(|&node| PeerAddress { node, incarnation: None, address: format!("node-{node}") });
         let listed = listed.collect();
 
-        let settings = simulated(settings(&context.options, self.me));
-        let mut core = self.restored.core(self.me, settings, founding, 1);
-        core.set_features((LOWEST_LEVEL, self.knows_level));
+        let settings = simulated(self.restored.settings(context));
+        let core = self.restored.core(self.me, settings, founding, 1);
 
         Driver::new(Parts {
             core,
@@ -598,5 +596,6 @@ fn snapshot_options(rates: &Rates) -> SnapshotOptions {
 
 /// Appends that fit the small logs of a simulation, and leases.
 fn simulated(settings: Settings) -> Settings {
-    Settings { max_append_bytes: 16 << 10, lease_drift_ppm: Some(LEASE_DRIFT_PPM), ..settings }
+    let features = (LOWEST_LEVEL, settings.features.1);
+    Settings { max_append_bytes: 16 << 10, lease_drift_ppm: Some(LEASE_DRIFT_PPM), features, ..settings }
 }

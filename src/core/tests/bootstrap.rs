@@ -133,9 +133,9 @@ fn a_founder_writes_nothing_while_it_or_a_listed_peer_abstains() {
     };
 
     let mut alone = blank_with(1, Vec::new(), true);
-    alone.core.set_abstention(Some("it has a backup".to_owned()));
+    alone.feed(Input::Abstain(Some("it has a backup".to_owned())));
     assert!(waits(&mut alone));
-    alone.core.set_abstention(None);
+    alone.feed(Input::Abstain(None));
     alone.now += HEARTBEAT;
     alone.time_out();
     assert!(!alone.core.is_blank());
@@ -158,10 +158,10 @@ fn a_node_that_abstains_stores_no_first_entry() {
         two.tell_with(replica(1), found, entries);
     };
 
-    two.core.set_abstention(Some("it has a backup".to_owned()));
+    two.feed(Input::Abstain(Some("it has a backup".to_owned())));
     offer(&mut two);
     assert!(two.core.is_blank() && two.out.is_empty());
-    two.core.set_abstention(None);
+    two.feed(Input::Abstain(None));
     offer(&mut two);
     assert!(!two.core.is_blank());
 }

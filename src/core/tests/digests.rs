@@ -238,7 +238,7 @@ const NEW: u128 = 1 << 112;
 
 impl Script {
     fn with_tags(mut self) -> Self {
-        self.core.set_digest_tag(u128::MAX << 112);
+        self.core.settings.digest_tag = u128::MAX << 112;
         self
     }
 

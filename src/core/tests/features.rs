@@ -11,7 +11,7 @@ use crate::types::{LogIndex, NodeId};
 /// Node 1 of three, of a release that knows levels up to 2, leads and has applied its no-op.
 fn newer() -> Script {
     let mut one = Script::leading();
-    one.core.set_features((1, 2));
+    one.core.settings.features = (1, 2);
     one.acked(2);
     one.feed(Input::Applied { index: 3 });
     one.out.clear();
@@ -83,7 +83,7 @@ fn the_level_rises_once_every_member_knows_it() {
 #[test]
 fn the_level_follows_the_latest_hello_of_each_member() {
     let mut one = newer();
-    one.core.set_features((1, 3));
+    one.core.settings.features = (1, 3);
     assert_eq!(one.core.packed_support(), 3, "what its own hello says");
     one.knows(2, 2);
     one.knows(3, 3);
@@ -123,7 +123,7 @@ fn a_member_whose_release_lacks_the_level_is_not_added() {
 
     one.sync();
     one.acked(2);
-    one.core.set_features((1, 3));
+    one.core.settings.features = (1, 3);
     (2..=3).for_each(|node| one.knows(node, 3));
     one.knows(4, 2);
     assert_eq!(one.core.feature_level(), 2, "the learner holds it back");
@@ -158,7 +158,7 @@ fn hello(level: u32, machine: u16, holds: bool) -> u32 {
 #[test]
 fn each_number_rises_to_what_all_support() {
     let mut one = newer();
-    one.core.set_features((1, hello(4, 3, false)));
+    one.core.settings.features = (1, hello(4, 3, false));
     one.knows(2, hello(3, 5, false));
     one.knows(3, hello(4, 2, false));
     assert_eq!(one.levels(), [0x1_0003]);
@@ -168,7 +168,7 @@ fn each_number_rises_to_what_all_support() {
 fn a_hold_keeps_all_but_level_1_until_it_is_finalised() {
     assert_eq!(hello(3, 2, true), 0x1_8003, "these bits are on the wire");
     let (mut one, target) = (newer(), 0x1_0003);
-    one.core.set_features((1, hello(3, 2, false)));
+    one.core.settings.features = (1, hello(3, 2, false));
     one.knows(2, hello(3, 2, true));
     one.knows(3, hello(3, 1, false));
     one.sync();
@@ -224,7 +224,7 @@ fn a_member_that_stops_or_falls_silent_after_catching_up_holds_the_level_back() 
 #[test]
 fn the_leaders_own_state_machine_must_run_and_reach_its_term() {
     let mut one = Script::leading();
-    one.core.set_features((1, 2));
+    one.core.settings.features = (1, 2);
     one.acked(2);
     one.feed(Input::Applied { index: 2 });
     (2..=3).for_each(|node| one.knows(node, 2));
@@ -237,7 +237,7 @@ fn the_leaders_own_state_machine_must_run_and_reach_its_term() {
 /// The cluster is at level 2, all members are ready for level 3, and the leader alone holds the upgrade.
 fn held() -> Script {
     let mut one = newer();
-    one.core.set_features((1, hello(3, 1, true)));
+    one.core.settings.features = (1, hello(3, 1, true));
     (2..=3).for_each(|node| one.knows(node, 3));
     one.sync();
     one.acked(2);
@@ -263,7 +263,7 @@ fn only_a_leader_that_may_change_the_configuration_finalises() {
 #[test]
 fn one_number_does_not_fall_when_the_other_rises() {
     let mut one = held();
-    one.core.set_features((1, hello(3, 2, true)));
+    one.core.settings.features = (1, hello(3, 2, true));
     (2..=3).for_each(|node| one.knows(node, hello(3, 2, false)));
     one.finalize(0x1_0001);
     assert_eq!(one.levels(), [2, 0x1_0002]);

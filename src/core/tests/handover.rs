@@ -177,17 +177,17 @@ fn an_importing_follower_accepts_a_transfer() {
 #[test]
 fn a_full_leader_hands_over_only_to_a_voter_that_reports_room() {
     let mut one = leading();
-    one.core.set_out_of_room(true);
-    one.core.note_room(one.now, 3, false);
+    one.feed(Input::OutOfRoom(true));
+    one.feed(Input::RoomOf(3, false));
     assert_eq!(next_target(&mut one, T_MAX, [3, 3]), None);
-    one.core.note_room(one.now, 2, true);
+    one.feed(Input::RoomOf(2, true));
     assert_eq!(next_target(&mut one, T_MAX, [3, 3]), Some(2));
 }
 
 fn slow() -> Script {
     let mut one = leading();
-    one.core.set_hand_over_when_slow(true);
-    one.core.set_slowness(Slowness::DelaysCommands);
+    one.core.settings.hand_over_when_slow = true;
+    one.feed(Input::Slowness(Slowness::DelaysCommands));
     one
 }
 
@@ -197,8 +197,8 @@ fn a_slow_leader_avoids_voters_that_decline_and_never_picks_a_slow_one() {
         [(false, false), (true, false), (false, true)].map(|(declines, is_slow)| Fitness { declines, is_slow });
     for (two, three, expected) in [(fit, declining, Some(2)), (declining, as_slow, Some(2)), (as_slow, as_slow, None)] {
         let mut one = slow();
-        one.core.note_fitness(one.now, 2, two);
-        one.core.note_fitness(one.now, 3, three);
+        one.feed(Input::FitnessOf(2, two));
+        one.feed(Input::FitnessOf(3, three));
         assert_eq!(next_target(&mut one, T_MAX, [3, 3]), expected);
     }
 }

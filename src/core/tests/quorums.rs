@@ -303,7 +303,7 @@ fn with_learners() -> Script {
 fn any_voter_or_learner_holds_the_feature_level_back() {
     for last in PEERS {
         let mut one = with_learners();
-        one.core.set_features((1, 2));
+        one.core.settings.features = (1, 2);
         one.feed(Input::Applied { index: 3 });
         for node in PEERS.into_iter().filter(|node| *node != last).chain([last]) {
             assert_eq!(one.core.feature_level(), 1, "before node {node}");

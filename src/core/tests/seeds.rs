@@ -287,7 +287,7 @@ impl News {
         if let Some(leader) = leader(cores).filter(|leader| *leader != other) {
             let now = cores.now;
             let fitness = cores.core(other).fitness(now);
-            cores.call(leader, |core, _| core.note_fitness(now, other, fitness));
+            cores.call(leader, |core, out| core.step(now, Input::FitnessOf(other, fitness), out));
             self.declines += u64::from(fitness.declines);
         }
 

@@ -171,7 +171,7 @@ fn a_target_refuses_while_its_log_cannot_take_commands() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.tell(1, Message::Heartbeat(heartbeat(3, 0)));
     for (full, role) in [(true, RaftRole::Follower), (false, RaftRole::Candidate)] {
-        two.core.set_out_of_room(full);
+        two.feed(Input::OutOfRoom(full));
         two.tell(1, urge(2, LogId::new(2, 2)));
         assert_eq!((two.core.is_out_of_room(), two.core.role()), (full, role));
     }

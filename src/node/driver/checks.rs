@@ -47,7 +47,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.compare_states(now);
 
         let is_out_of_room = self.health.room.check(&facts!(self, now), elapsed);
-        self.core.set_out_of_room(is_out_of_room);
+        self.feed(now, Input::OutOfRoom(is_out_of_room));
         self.end_commands_per_sync(now);
         self.ask_successors(now);
         if let Some((leader, query)) = self.health.room.ask_leader(&facts!(self, now)) {
@@ -91,11 +91,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let me = self.context.me.node;
         for voter in self.health.successors.update(&self.core) {
             if let Some(has_room) = self.health.successors.take_room(voter) {
-                self.core.note_room(now.mono, voter, has_room);
+                self.feed(now, Input::RoomOf(voter, has_room));
                 self.step(now, Input::Tick, Cause::Other);
             }
             if let Some(fitness) = self.health.successors.take_fitness(me, voter) {
-                self.core.note_fitness(now.mono, voter, fitness);
+                self.feed(now, Input::FitnessOf(voter, fitness));
             }
             for query in self.health.successors.due(&self.core, now.mono, voter) {
                 self.query(voter, query);
@@ -226,7 +226,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.execute_all(now, &mut Cause::Other);
         }
         if let Some(slowness) = self.health.speed.sample(&facts!(self, now)) {
-            self.core.set_slowness(slowness);
+            self.feed(now, Input::Slowness(slowness));
         }
     }
 

@@ -102,7 +102,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Request::AwaitImport(node, waiter) => self.transfer.import_waiters.push((node, waiter)),
             Request::Finalize(target) => self.finalize_upgrade(now, target),
             Request::Discovered(peers) => self.discovered(peers),
-            Request::Abstain { why, still_blank } => self.abstain(why, &still_blank),
+            Request::Abstain { why, still_blank } => self.abstain(now, why, &still_blank),
             Request::Transfer { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
                 match self.context.stopped_at() {
@@ -117,14 +117,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    fn abstain(&mut self, why: Option<String>, still_blank: &mpsc::Sender<()>) {
+    fn abstain(&mut self, now: Now, why: Option<String>, still_blank: &mpsc::Sender<()>) {
         if !self.core.is_blank() {
             return;
         }
 
         let _ = still_blank.send(());
         let has_ended = self.core.abstains() && why.is_none();
-        self.core.set_abstention(why);
+        self.feed(now, Input::Abstain(why));
         if has_ended {
             self.context.end_core_advice(None);
             self.announce_facts();

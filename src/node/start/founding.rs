@@ -174,17 +174,7 @@ mod tests {
         members.incoming.push(member(1));
         edit(&mut members);
         let recovered = Recovered { genesis, configurations: vec![(1, Arc::new(members))], ..Recovered::default() };
-        let settings = Settings {
-            election_timeout_min: 150_000,
-            election_timeout_max: 300_000,
-            heartbeat_interval: 50_000,
-            max_inflight_bytes: 1 << 20,
-            max_inflight_appends: 64,
-            max_append_bytes: 1 << 18,
-            lease_drift_ppm: None,
-            seed: 1,
-        };
-        RaftCore::new(member(1).replica, settings, recovered, Default::default(), 0)
+        RaftCore::new(member(1).replica, Settings::default(), recovered, Default::default(), 0)
     }
 
     /// Whether node 1 starts, while a peer's claim arrives after the longest pause between its packets.

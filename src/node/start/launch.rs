@@ -13,8 +13,8 @@ use super::lines::{log_opened, log_start};
 use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
 use super::volume::check_volume;
-use crate::config::{Cluster, ConfigError, RaftConfig, limits};
-use crate::core::{BootstrapMembers, Configuration, RaftCore, Settings, Support};
+use crate::config::{Cluster, ConfigError, RaftConfig};
+use crate::core::{BootstrapMembers, Configuration, RaftCore, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
 use crate::node::addresses::{Addresses, advertise_listed};
@@ -30,7 +30,7 @@ use crate::node::panics::panic_text;
 use crate::node::untyped::replica::AnyReplica;
 use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
 use crate::snapshot::SnapshotFolder;
-use crate::types::{Incarnation, LogIndex, ReplicaId};
+use crate::types::{LogIndex, ReplicaId};
 use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
 
 /// A network, its listening address, and the observer of its statistics.
@@ -259,7 +259,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     let runtime = network.runtime().filter(|_| !context.options.separate_driver);
     let listed = cluster.listed();
     let founding = cluster.founding(&listed, &facts);
-    let core = restored.core(me, settings(&context.options, me), founding, context.clock.now());
+    let core = restored.core(me, restored.settings(&context), founding, context.clock.now());
     let replayed = replay_end(&core);
 
     let to_applier = jobs.clone();
@@ -327,26 +327,6 @@ fn close(context: &NodeContext) {
     }
 }
 
-/// Differs for every node, so that their random timeouts do.
-fn seed(me: ReplicaId) -> u64 {
-    let Incarnation(bytes) = me.incarnation;
-    bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
-}
-
-pub(crate) fn settings(options: &NodeOptions, me: ReplicaId) -> Settings {
-    let config = &options.raft;
-    Settings {
-        election_timeout_min: config.election_timeout_min_ms * 1000,
-        election_timeout_max: config.election_timeout_max_ms * 1000,
-        heartbeat_interval: config.heartbeat_interval_ms * 1000,
-        max_inflight_bytes: limits::MAX_INFLIGHT,
-        max_inflight_appends: limits::MAX_INFLIGHT_APPENDS,
-        max_append_bytes: limits::MAX_APPEND,
-        lease_drift_ppm: options.lease_drift_ppm,
-        seed: seed(me),
-    }
-}
-
 impl Cluster {
     /// The other members in the settings.
     fn listed(&self) -> Vec<PeerAddress> {
@@ -403,8 +383,7 @@ mod tests {
             ..Recovered::default()
         };
         let me = ReplicaId::default();
-        let settings = settings(&NodeOptions::default(), me);
-        let mut core = RaftCore::new(me, settings, recovered, BootstrapMembers::default(), 0);
+        let mut core = RaftCore::new(me, Default::default(), recovered, BootstrapMembers::default(), 0);
         core.recover_commit(8);
         assert_eq!(replay_end(&core), 4);
         core.recover_commit(9);

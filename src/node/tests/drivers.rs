@@ -254,7 +254,7 @@ impl<S: StateMachine> DerefMut for Node<S> {
 impl<S: StateMachine> Node<S> {
     /// Makes the node behave as a release that knows these feature levels.
     pub(super) fn upgrade(&mut self, features: (u32, u32)) {
-        self.driver.core_mut().set_features(features);
+        self.driver.core_mut().settings_mut().features = features;
     }
 
     /// When something is to be done, at the latest.

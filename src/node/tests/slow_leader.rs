@@ -23,7 +23,7 @@ fn cluster(voters: usize, hand_over_when_slow: bool) -> (Cluster, NodeId) {
     let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(|| DiskLedgerWorkload.machine(), voters, options, |_| ());
     for node in drivers.nodes.iter_mut().flatten() {
-        node.driver.core_mut().set_hand_over_when_slow(hand_over_when_slow);
+        node.driver.core_mut().settings_mut().hand_over_when_slow = hand_over_when_slow;
     }
     drivers.run(2 * SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");

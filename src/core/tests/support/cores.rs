@@ -94,6 +94,7 @@ pub(crate) fn settings(seed: u64) -> Settings {
         max_append_bytes: 4 * ENTRY_BYTES,
         lease_drift_ppm: Some(LEASE_DRIFT_PPM),
         seed,
+        ..Settings::default()
     }
 }
 
