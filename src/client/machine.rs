@@ -27,14 +27,6 @@ use crate::state_machine::{StateMachine, read_response, to_bytes};
 use crate::types::LogIndex;
 
 impl Client {
-    /// The same as [`TypedClient::propose`](super::TypedClient::propose), which names the types once.
-    ///
-    /// # Errors
-    /// As that call.
-    pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        Ok(self.propose_typed::<S>(command).await?.1)
-    }
-
     pub(super) async fn propose_typed<S: StateMachine>(
         &self,
         command: &S::Command,
@@ -155,20 +147,7 @@ impl Client {
         }
     }
 
-    /// Prefer [`TypedClient::query`](super::TypedClient::query), which also names its program's version. Without that,
-    /// a node of an older program refuses a query with a new field.
-    ///
-    /// # Errors
-    /// As that call.
-    pub async fn typed_query<A: DeserializeOwned>(
-        &self,
-        query: &(impl Serialize + ?Sized),
-        consistency: ReadConsistency,
-    ) -> Result<(LogIndex, A), ClientError> {
-        self.typed_query_as(query, consistency, Encoding::default()).await
-    }
-
-    pub(super) async fn typed_query_as<A: DeserializeOwned>(
+    pub(super) async fn query_typed<A: DeserializeOwned>(
         &self,
         query: &(impl Serialize + ?Sized),
         consistency: ReadConsistency,

@@ -54,6 +54,7 @@ impl EncodedCommand {
         Self { bytes, version, encoding: Encoding::default() }
     }
 
+    #[cfg_attr(not(feature = "commands"), allow(dead_code, reason = "the commands use it"))]
     pub(crate) fn from_json(bytes: Vec<u8>) -> Self {
         Self { bytes, version: 1, encoding: Encoding::JSON }
     }

@@ -79,7 +79,7 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// An applied command ends as [`ClientError::AnswerNotKept`] if `S` does not encode or cannot decode its response,
     /// or if a response of more than 16 KiB is lost on its way.
     pub async fn propose_once(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.client.propose_once_to::<S>(command).await
+        self.client.propose_typed_once::<S>(command).await
     }
 
     /// Applies the commands in order, each exactly once, and returns their responses in that order. The call repeats
@@ -156,7 +156,7 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// # Errors
     /// As `propose_once`, and [`ClientError::Unknown`] as soon as the outcome of an attempt is lost.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.client.propose_to::<S>(command).await
+        Ok(self.propose_indexed(command).await?.1)
     }
 
     /// As [`propose`](Self::propose), and also returns the command's index in the log. A [`query`](Self::query) with
@@ -188,11 +188,42 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
         Q: Serialize,
         A: DeserializeOwned,
     {
-        self.client.typed_query_as(query, consistency, Encoding::of::<S>()).await
+        self.client.query_typed(query, consistency, Encoding::of::<S>()).await
     }
 
-    /// Watches the records of the state machine, as [`Client::watch_machine`] describes. The server has to call
-    /// `serve_watches`.
+    /// Watches the records of the state machine, at any node. Its host has to call `serve_watches` on its
+    /// `ServerBuilder` or `EdgeBuilder`.
+    ///
+    /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is
+    /// lost. The deadline of [`ClientOptions`] does not apply. If one command changes a
+    /// record several times, only the last change arrives.
+    ///
+    /// The first state has every command that was acknowledged before, as a linearizable read has.
+    ///
+    /// If no node has the next changes any more, a watch that began with the state gets a
+    /// [`Reset`](super::MachineNews::Reset) and the state again. One that began after an index fails with
+    /// [`Compacted`](super::WatchFailure::Compacted).
+    ///
+    /// The node ends a watch that holds an outdated state and takes no message for 10 s. Reading a few KiB a second
+    /// prevents that. A slower caller gets a `Reset`, and the watcher then receives the next state ahead of its caller.
+    ///
+    /// ```no_run
+    /// use conveyor_raft::client::{MachineNews, TypedClient};
+    /// use conveyor_raft::{WatchOptions, state_machine::decode_value};
+    ///
+    /// # async fn run<S: conveyor_raft::StateMachine>(client: TypedClient<S>) -> Result<(), Box<dyn std::error::Error>> {
+    /// let prefixes = vec!["/stock/".into()];
+    /// let mut watcher = client.watch(WatchOptions { prefixes, ..Default::default() });
+    /// loop {
+    ///     if let MachineNews::Changes(entry) = watcher.next().await? {
+    ///         for change in entry.changes {
+    ///             let count: Option<u64> = change.value.as_deref().map(decode_value).transpose()?;
+    ///             println!("{} is now {count:?}", change.key);
+    ///         }
+    ///     }
+    /// }
+    /// # }
+    /// ```
     pub fn watch(&self, options: WatchOptions) -> MachineWatcher {
         self.client.watch_machine(options)
     }
@@ -253,7 +284,7 @@ impl<S: StateMachine> TypedSession<S> {
     /// # Errors
     /// As [`TypedClient::propose_once`], and [`ClientError::SessionOver`] once the session has expired.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.session.propose_to::<S>(command).await
+        Ok(self.number(command).await?.send().await?.1)
     }
 
     /// Assigns a sequence number to a command, which can then be sent until its outcome is known. The two errors in

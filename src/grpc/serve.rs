@@ -29,7 +29,7 @@ use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::machine_streams_server;
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
-use crate::state_machine::{SerdeStateMachine, StateMachine};
+use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
 use super::identity::Role;
@@ -382,7 +382,7 @@ impl EdgeBuilder {
         self
     }
 
-    /// Has [`serve_machine`](Self::serve_machine) serve [watches](crate::client::Client::watch_machine). The state
+    /// Has [`serve_machine`](Self::serve_machine) serve [watches](crate::client::TypedClient::watch). The state
     /// machine has to [report its changes](StateMachine#watches). **Every reader can then see all records**, also those
     /// that your queries hide, so this is off by default. The router always serves watches.
     pub fn serve_watches(mut self) -> Self {
@@ -424,13 +424,6 @@ impl EdgeBuilder {
     /// their extra fields.
     pub fn allow_unknown_fields(mut self) -> Self {
         self.allows_unknown_fields = true;
-        self
-    }
-
-    /// Undoes [`allow_unknown_fields`](Self::allow_unknown_fields), and so restores the default. `T` is the node's
-    /// state.
-    pub fn deny_unknown_fields<T: SerdeStateMachine>(mut self) -> Self {
-        self.allows_unknown_fields = false;
         self
     }
 

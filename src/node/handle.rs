@@ -271,11 +271,6 @@ impl<S> RaftNode<S> {
         self.context().status()
     }
 
-    /// [`NodeStatus::copy_progress`] alone.
-    pub fn copy_progress(&self) -> Option<String> {
-        self.context().published().copy_progress.clone()
-    }
-
     /// Returns a function that lists what is in use of each budget of this node, its transport and its client edge.
     /// Once the node is idle, nothing is. Each call waits for the driver's turn; the function does not keep the
     /// node open.

@@ -17,7 +17,7 @@ use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
-use crate::state_machine::{DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError};
+use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
@@ -62,20 +62,6 @@ impl<D: DiskStateMachine> ServerBuilder<OnDisk<D>> {
     /// ```
     pub fn on_disk(open: impl Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static) -> Self {
         Self::of(Arc::new(Open(Arc::new(open))))
-    }
-}
-
-impl<T: SerdeStateMachine> ServerBuilder<InMemory<T>> {
-    /// Undoes [`allow_unknown_fields`](Self::allow_unknown_fields), and so restores the default.
-    ///
-    /// ```no_run
-    /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
-    /// # fn example<Store: SerdeStateMachine>(builder: ServerBuilder<InMemory<Store>>) {
-    /// let builder = builder.deny_unknown_fields();
-    /// # }
-    /// ```
-    pub fn deny_unknown_fields(self) -> Self {
-        self.services(|edge, _| edge.deny_unknown_fields::<T>())
     }
 }
 
@@ -130,7 +116,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         self.services(|edge, _| edge.allow_unknown_fields())
     }
 
-    /// Lets clients [watch](crate::client::Client::watch_machine) the records of the state machine, which has to
+    /// Lets clients [watch](crate::client::TypedClient::watch) the records of the state machine, which has to
     /// [report its changes](StateMachine#watches). **Every reader can then see all records**, also those that your
     /// queries hide, unless you add a [rule](Self::authorize_watches). The server requires that rule if its queries
     /// [know their caller](Self::queries_with_caller). The router always serves watches.

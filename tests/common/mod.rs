@@ -25,6 +25,8 @@ pub(crate) mod test_recorder;
 pub(crate) mod test_tier;
 #[cfg(feature = "grpc")]
 pub(crate) mod three;
+#[cfg(feature = "grpc")]
+pub(crate) mod typed;
 pub(crate) mod wait;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ use conveyor_raft::proto::{
 };
 use conveyor_raft::quic::certs::generate;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine, WatchOptions};
+use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine, StateMachine, WatchOptions};
 use tonic::{Request, Status};
 
 use crate::common::clusters::{folder, patient};
@@ -92,7 +92,11 @@ fn with<T>(founding: &str, message: T) -> Request<T> {
 async fn propose(session: &Session, service: Service) -> Result<(), ClientError> {
     match service {
         Service::Router => session.propose(Noop).await.map(drop),
-        Service::Machine => session.propose_to::<RouterStateMachine>(&Noop).await.map(drop),
+        Service::Machine => {
+            let mut noop = Vec::new();
+            RouterStateMachine::encode(&Noop, &mut noop).expect("encoded");
+            session.propose_bytes(noop, 1).await.map(drop)
+        }
     }
 }
 

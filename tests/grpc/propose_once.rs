@@ -27,6 +27,7 @@ use crate::client::retries::{applied, settle_next};
 use crate::common::clusters::until;
 use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;
+use crate::common::typed::Typed;
 use crate::common::waiting_guard;
 use crate::support::scripted::{Call, Scripted, with_detail};
 
@@ -323,13 +324,13 @@ async fn a_dropped_client_closes_the_sessions_of_its_pool_and_no_others() {
     let node = cluster.leader().await;
     let edge = serve(node.clone(), dir.path());
     let client = client(dir.path(), 1);
-    let own = client.open_session().await.expect("opened");
+    let own = TypedClient::<Machine>::from(client.clone()).open_session().await.expect("opened");
     let propose = || client.propose_once_to::<Machine>(&1);
     let (a, b, c) = join!(propose(), propose(), propose());
     a.and(b).and(c).expect("applied");
     // The session is a user of the client too.
     drop(client);
-    own.propose_to::<Machine>(&1).await.expect("applied");
+    own.propose(&1).await.expect("applied");
     assert_eq!(node.sessions(), 4);
     let id = own.id();
     drop(own);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conveyor_raft::client::{ClientError, MachineNews};
+use conveyor_raft::client::{ClientError, MachineNews, TypedClient};
 use conveyor_raft::config::limits::MAX_LARGE_COMMAND;
 use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
@@ -17,6 +17,7 @@ use tonic::codec::CompressionEncoding::{Deflate, Gzip};
 
 use crate::common::real_time_guard;
 use crate::common::rest::{CONNECTIONS, Rest};
+use crate::common::typed::Typed;
 use crate::support::counting::client;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,11 +89,8 @@ async fn the_client_carries_the_largest_command_and_its_change() {
     assert_eq!(change.value.expect("a value").len(), MAX_LARGE_COMMAND);
     drop(watcher);
 
-    let session = client.open_session().await.expect("a session");
-    let batch = [MAX_LARGE_COMMAND, 10, 3 << 20].map(encoded).into();
-    for outcome in session.propose_batch_of_bytes(batch).await.expect("sent") {
-        outcome.expect("applied");
-    }
+    let batch = [MAX_LARGE_COMMAND, 10, 3 << 20].map(text);
+    TypedClient::<Machine>::from(client.clone()).propose_batch(&batch).await.expect("applied");
     assert_eq!(client.propose_once_to::<Machine>(&largest).await.expect("applied"), 5);
 }
 
@@ -152,10 +150,9 @@ async fn only_the_default_size_limit_rises_and_only_with_large_commands() {
         let cluster = cluster(has_setting).await;
         let (_edge, endpoint) = serve(cluster.leader().await, limit).await;
         let client = client([endpoint], TIMEOUT);
-        let session = client.open_session().await.expect("a session");
-        let streamed = session.propose_batch_of_bytes(vec![encoded(5 << 20)]).await;
+        let streamed = TypedClient::<Machine>::from(client.clone()).propose_batch(&[text(5 << 20)]).await;
         let unary = client.propose_bytes(encoded(5 << 20)).await;
-        for refused in [streamed.expect("sent").remove(0).err(), unary.err()] {
+        for refused in [streamed.err().map(|stopped| stopped.cause), unary.err()] {
             let Some(ClientError::Invalid { why, .. }) = refused else {
                 panic!("{refused:?}");
             };

@@ -20,6 +20,7 @@ use tokio::runtime::Runtime;
 
 use crate::common;
 use crate::common::processes::{BINARY, Running};
+use crate::common::typed::Typed;
 use crate::hosts::{Service, example};
 use crate::pages::{Jobs, KilledOnDrop, at_own_address, blocks};
 use crate::support::metrics::until;

@@ -11,6 +11,7 @@ use conveyor_raft::client::{Client, ClientOptions};
 use conveyor_raft::{InMemory, ReadConsistency};
 
 use crate::common::processes::{BINARY, HOST_VARIABLE, Running, Site, stderr, stdout};
+use crate::common::typed::Typed;
 use crate::common::{self, files_of};
 use crate::support::metrics::until;
 

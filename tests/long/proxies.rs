@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Linearizable;
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{Certainty, MachineProposeResponse, ProposeBatchRequest, ProposeRequest, ProposeResponse};
+use conveyor_raft::proto::{Certainty, ProposeBatchRequest, ProposeRequest, ProposeResponse};
 use conveyor_raft::{InMemory, RouterCommand, Secret};
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -22,6 +22,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::sleep;
 
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
+use crate::common::typed::Typed;
 use crate::common::wait::eventually;
 use crate::common::{self, has_program, needs, ports};
 use crate::hosts::{example, service::Map};
@@ -135,18 +136,20 @@ async fn send_batch(client: &Client, machine: Machine, way: Way, numbers: &[u64]
         let items = client.at_leader(call).await?.into_inner().outcomes;
         return Ok(items.into_iter().map(|item| of_item(item.outcome)).collect());
     }
-    let session = client.open_session().await?;
     if machine == Machine::Router {
-        let results = session.propose_batch(numbers.map(create).collect()).await?;
+        let results = client.open_session().await?.propose_batch(numbers.map(create).collect()).await?;
         return Ok(results.into_iter().map(of_router).collect());
     }
-    let encode = |number| rmp_serde::to_vec(&insert(number)).expect("encoded");
-    let results = session.propose_batch_of_bytes(numbers.map(encode).collect());
-    let decode = |applied: MachineProposeResponse| {
-        rmp_serde::from_slice(&applied.response.expect("a response")).expect("decoded")
+
+    let commands = Vec::from_iter(numbers.map(insert));
+    let (outcomes, unknown) = match TypedClient::<InMemory<Map>>::from(client.clone()).propose_batch(&commands).await {
+        Ok(outcomes) => (outcomes, 0),
+        Err(stopped) => (stopped.outcomes, stopped.unknown),
     };
-    let results = results.await?.into_iter();
-    Ok(results.map(|result| of_own(result.map(decode))).collect())
+    let mut fates = Vec::from_iter(outcomes.into_iter().map(|previous| of_own(Ok(previous.flatten()))));
+    fates.resize(fates.len() + unknown, Fate::Unknown);
+    fates.resize(commands.len(), Fate::NotApplied);
+    Ok(fates)
 }
 
 /// The callers, and what they have learnt.

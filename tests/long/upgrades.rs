@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use conveyor_raft::backup::verify_file;
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::grpc::{BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
 use conveyor_raft::{Cluster, Credentials, InMemory, RaftNode, ReadConsistency, Secret, SerdeStateMachine};
 use serde_json::Value;
@@ -183,11 +183,12 @@ async fn serve<T: SerdeStateMachine + Default>(id: u64, peers: &[u64]) {
 
 /// Pushes jobs, every other one of which needs version 2. Returns those that were not refused as too early.
 async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
+    let client = TypedClient::<InMemory<v2::Queue>>::from(client);
     let (session, mut acknowledged) = (client.open_session().await.expect("open"), Vec::new());
     for nth in (0_u64..).take_while(|_| !*stopped.borrow()) {
         let (job, urgent) = (nth.to_string(), nth % 2 == 1);
         let command = v2::Command::Push { job, urgent };
-        match session.propose_to::<InMemory<v2::Queue>>(&command).await {
+        match session.propose(&command).await {
             Ok(()) | Err(ClientError::AnswerNotKept) => acknowledged.push(nth.to_string()),
             Err(ClientError::Invalid { .. }) if urgent => {}
             // The same refusal after a lost answer, which leaves the outcome unknown.

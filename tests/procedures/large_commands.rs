@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 use crate::common::clusters::{self, Places, patient, until};
 use crate::common::own_process::this_test;
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
+use crate::common::typed::Typed;
 use crate::common::wait::retry;
 use crate::common::{self, rest::watched};
 use crate::support::client::operator;

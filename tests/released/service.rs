@@ -23,7 +23,6 @@ async fn a_service_answers_the_program_as_released() {
 
     let options = EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Operator });
     let edge = EdgeBuilder::new(options)
-        .deny_unknown_fields::<Store>()
         .serve_watches()
         .serve_machine(
             node.clone(),

@@ -14,6 +14,7 @@ use tower::service_fn;
 
 use crate::common;
 use crate::common::processes::{Site, TIMEOUT};
+use crate::common::typed::Typed;
 use crate::support::client::{library, operator};
 use crate::tasks::jobs::queue::{self, Command, Jobs};
 use crate::tasks::{call, host};

@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, run, stderr, stdout};
 use crate::common::test_tier::by_tier;
+use crate::common::typed::Typed;
 use crate::support::client::{Caller, library, operator};
 use crate::support::metrics::until;
 

@@ -52,18 +52,8 @@ impl Session {
         self.propose_in_order(Vec::from_iter(commands.into_iter().map(proto::RouterCommand::from)), on_refusal).await
     }
 
-    /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
-    /// public for tests, and is no part of the API.
-    #[doc(hidden)]
-    pub async fn propose_batch_of_bytes(
-        &self,
-        commands: Vec<Vec<u8>>,
-    ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
-        let commands = commands.into_iter().map(EncodedCommand::from_json).collect();
-        self.propose_encoded_batch(commands, OnRefusal::Continue).await
-    }
-
     /// The commands must have the same encoding, which the call states once.
+    #[cfg_attr(not(feature = "commands"), allow(dead_code, reason = "the commands use it"))]
     pub(crate) async fn propose_encoded_batch(
         &self,
         commands: Vec<EncodedCommand>,

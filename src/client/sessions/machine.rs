@@ -11,14 +11,6 @@ use crate::state_machine::StateMachine;
 
 /// # Your own state machine
 impl Session {
-    /// The same as [`TypedSession::propose`](crate::client::TypedSession::propose), which names the types once.
-    ///
-    /// # Errors
-    /// As that call.
-    pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        Ok(self.number_typed::<S>(command).await?.send().await?.1)
-    }
-
     pub(in crate::client) async fn number_typed<S: StateMachine>(
         &self,
         command: &S::Command,
@@ -27,11 +19,12 @@ impl Session {
         Ok(NumberedCommand(command, PhantomData))
     }
 
-    /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
-    /// [`StateMachine::decode`] reads, and the [version](StateMachine::command_version) that the command needs.
+    /// As [`TypedSession::propose`](crate::client::TypedSession::propose), for a program without the state machine's
+    /// types. It takes what [`StateMachine::decode`] reads, and the [version](StateMachine::command_version) that the
+    /// command needs.
     ///
     /// # Errors
-    /// As `propose_to`.
+    /// As that call.
     pub async fn propose_bytes(
         &self,
         command: impl Into<Vec<u8>>,

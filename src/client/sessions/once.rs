@@ -37,11 +37,10 @@ impl Client {
         self.in_pooled_session(&command).await
     }
 
-    /// The same as [`TypedClient::propose_once`](crate::client::TypedClient::propose_once), which names the types once.
-    ///
-    /// # Errors
-    /// As that call.
-    pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
+    pub(in crate::client) async fn propose_typed_once<S: StateMachine>(
+        &self,
+        command: &S::Command,
+    ) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);
         Ok(self.decode::<S>(self.in_pooled_session(&command).await?)?.1)

@@ -52,7 +52,7 @@ impl Client {
     /// The first state has every command that was acknowledged before, as a linearizable read has.
     ///
     /// If one command changes a record several times, only the last change arrives. To follow your own state machine,
-    /// use [`watch_machine`](Self::watch_machine).
+    /// use [`TypedClient::watch`](crate::client::TypedClient::watch).
     pub fn watch(&self, options: WatchOptions) -> Watcher {
         Watcher(MachineWatcher::new(self, ROUTER_WATCH, options))
     }

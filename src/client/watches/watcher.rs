@@ -108,7 +108,8 @@ pub enum WatchFailure {
     Refused(ClientError),
 }
 
-/// Returns changes of the state, each once and in order, across nodes. See [`Client::watch_machine`].
+/// Returns changes of the state, each once and in order, across nodes. See
+/// [`TypedClient::watch`](crate::client::TypedClient::watch).
 #[derive(Debug)]
 pub struct MachineWatcher {
     client: Client,
@@ -159,41 +160,7 @@ impl Client {
         permit.filter(|_| permits.available_permits() >= spared)
     }
 
-    /// Watches the records of your own state machine, at any node. Its host has to call `serve_watches` on its
-    /// `ServerBuilder` or `EdgeBuilder`.
-    ///
-    /// [`TypedClient::watch`](crate::client::TypedClient::watch) does the same, with the types named once.
-    ///
-    /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is
-    /// lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a
-    /// record several times, only the last change arrives.
-    ///
-    /// The first state has every command that was acknowledged before, as a linearizable read has.
-    ///
-    /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and
-    /// the state again. One that began after an index fails with [`WatchFailure::Compacted`].
-    ///
-    /// The node ends a watch that holds an outdated state and takes no message for 10 s. Reading a few KiB a second
-    /// prevents that. A slower caller gets a `Reset`, and the watcher then receives the next state ahead of its caller.
-    ///
-    /// ```no_run
-    /// use conveyor_raft::client::{Client, MachineNews};
-    /// use conveyor_raft::{WatchOptions, state_machine::decode_value};
-    ///
-    /// # async fn run(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let prefixes = vec!["/stock/".into()];
-    /// let mut watcher = client.watch_machine(WatchOptions { prefixes, ..Default::default() });
-    /// loop {
-    ///     if let MachineNews::Changes(entry) = watcher.next().await? {
-    ///         for change in entry.changes {
-    ///             let count: Option<u64> = change.value.as_deref().map(decode_value).transpose()?;
-    ///             println!("{} is now {count:?}", change.key);
-    ///         }
-    ///     }
-    /// }
-    /// # }
-    /// ```
-    pub fn watch_machine(&self, options: WatchOptions) -> MachineWatcher {
+    pub(crate) fn watch_machine(&self, options: WatchOptions) -> MachineWatcher {
         MachineWatcher {
             resets_if_compacted: options.from == WatchFrom::State,
             ..MachineWatcher::new(self, WATCH_STREAM, options)

@@ -10,7 +10,7 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tracing::level_filters::LevelFilter;
 
 use super::*;
-use crate::client::{Client, ClientOptions};
+use crate::client::{Client, ClientOptions, TypedClient};
 use crate::concurrency::lock;
 use crate::grpc::{ExpectedServer, connect};
 use crate::pki::certs::{InitOptions, init};
@@ -207,7 +207,7 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
     let mut options = ClientOptions::new([&endpoint], Some(identity));
     options.deadline = Duration::from_secs(30);
     let client = Client::new(options).expect("a client");
-    client.propose_once_to::<InMemory<Total>>(&1).await.expect("applied");
+    TypedClient::<InMemory<Total>>::from(client.clone()).propose_once(&1).await.expect("applied");
     assert_eq!(lock(&seen).as_deref(), Some("billing.test"));
 
     let unlisted = pod.client(&pod.ca.issue(&["a.test"]), ExpectedServer::DialledHost);

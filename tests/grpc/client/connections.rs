@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Local;
-use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
     CallOutcome, CallOutcomes, Certainty, MachineProposeResponse, MachineReadResponse, MachineSubmitRequest,
@@ -24,6 +24,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
+use crate::support::counting::Count;
 use crate::support::scripted::{Call, Scripted};
 
 const HEADERS: u8 = 1;
@@ -421,19 +422,18 @@ async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
 async fn after_the_page_404_of_a_proxy_a_command_of_a_session_is_sent_again_and_stays_unknown() {
     for is_batch in [false, true] {
         let mut proxied = Proxied::start().await;
-        let (session, ()) = join!(proxied.client.open_session(), async {
-            let opened = OpenSessionResponse::default();
-            proxied.node.call("OpenSession").await.send(&opened);
-        });
-        let session = session.expect("opened");
+        let client = TypedClient::<Count>::from(proxied.client.clone());
+        // Both outlive the call, so that no session is closed meanwhile.
+        let (mut session, mut stopped) = (None, None);
         let sending = async {
             if !is_batch {
-                return session.propose_bytes([1], 1).await;
+                return session.insert(client.open_session().await?).propose(&vec![1]).await.map(drop);
             }
-            let results = session.propose_batch_of_bytes(vec![vec![1]]).await;
-            results.expect("sent").remove(0)
+            let error = client.propose_batch(&[vec![1]]).await.expect_err("failed");
+            Err(stopped.insert(error).cause.clone())
         };
         let (result, ()) = join!(sending, async {
+            proxied.node.call("OpenSession").await.send(&OpenSessionResponse::default());
             let _call = proxied.node.call("Submit").await;
             proxied.empty_page(5, b"404").await;
             proxied.node.call("Submit").await.fail(Status::permission_denied("no"));

@@ -21,6 +21,7 @@ use crate::common::breaking_proxy::Cutting;
 use crate::common::clusters::until;
 use crate::common::random::Random;
 use crate::common::test_tier::by_tier;
+use crate::common::typed::Typed;
 use crate::linear::{Action, Answer, History, LocalReads, Observation, judge};
 use crate::support::counting::{TIMEOUT, client};
 

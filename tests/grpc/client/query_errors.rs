@@ -13,6 +13,7 @@ use tokio::net::UnixListener;
 use tonic::codegen::http::Response;
 use tonic::{Code, Status};
 
+use crate::common::typed::Typed;
 use crate::support::scripted::Scripted;
 
 /// Starts a proxy whose node is away, and returns its endpoint.

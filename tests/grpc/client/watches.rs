@@ -13,6 +13,7 @@ use conveyor_raft::proto::{
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use crate::common::typed::Typed;
 use crate::support::scripted::{Call, Scripted, in_time, with_detail};
 
 /// The index of the progress that ends a script.

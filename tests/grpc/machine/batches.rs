@@ -11,7 +11,7 @@ use conveyor_raft::proto::{
     RunPart, StatusResponse, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
+use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::join;
@@ -133,7 +133,7 @@ async fn a_resumed_batch_gets_the_outcomes_that_were_unknown() {
 }
 
 #[tokio::test]
-async fn an_oversized_command_is_invalid_wherever_it_stands() {
+async fn an_oversized_command_is_invalid_alone_and_in_a_batch() {
     let _guard = waiting_guard();
     let service = Service::start(100).await;
     let client = service.client(TIMEOUT);
@@ -143,16 +143,7 @@ async fn an_oversized_command_is_invalid_wherever_it_stands() {
     assert_matches!(stopped.cause, ClientError::Invalid { .. });
     assert_eq!((stopped.outcomes.len(), stopped.unknown), (1, 0));
     assert_matches!(client.propose_once(&batch[1]).await, Err(ClientError::Invalid { .. }));
-
-    let encode = |command| {
-        let mut bytes = Vec::new();
-        Machine::encode(command, &mut bytes).expect("encoded");
-        bytes
-    };
-    let session = client.untyped().open_session().await.expect("a session");
-    let results = session.propose_batch_of_bytes(batch.iter().map(encode).collect()).await.expect("sent");
-    assert_matches!(results[..], [Ok(_), Err(ClientError::Invalid { .. }), Ok(_)]);
-    assert_eq!(service.stop().await, 3);
+    assert_eq!(service.stop().await, 1);
 }
 
 #[tokio::test]

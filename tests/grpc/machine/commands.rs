@@ -17,6 +17,7 @@ use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMa
 use tokio::join;
 
 use crate::client::retries::typed_session;
+use crate::common::typed::Typed;
 use crate::support::scripted::{Scripted, assert_idle};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,15 +93,16 @@ async fn a_newer_clients_command_is_refused_until_the_cluster_has_its_version() 
     let edge = serve(old.leader().await, dir.path(), Role::Writer);
     let client = client_of(&edge);
     let session = client.open_session().await.expect("open");
+    let typed = TypedClient::<New>::from(client.clone()).open_session().await.expect("open");
     assert_too_early(client.propose_to::<New>(&2).await);
-    assert_too_early(session.propose_to::<New>(&2).await);
+    assert_too_early(typed.propose(&2).await);
     assert_eq!(session.propose_bytes([1], 1).await.expect("applied").response(), [1]);
     edge.shutdown().await;
     let mut new = old.with_version(|_| New::default());
     new.restart(1).await;
     new.node(1).finalize_upgrade(TIMEOUT).await.expect("risen");
     let edge = serve(new.node(1), dir.path(), Role::Writer);
-    assert_eq!(session.propose_to::<New>(&2).await.expect("applied"), 2);
+    assert_eq!(typed.propose(&2).await.expect("applied"), 2);
     assert_eq!(client.propose_to::<New>(&2).await.expect("applied"), 3);
     edge.shutdown().await;
 }

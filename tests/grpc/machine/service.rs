@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use crate::common::clusters::{Places, config, leader, patient};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
+use crate::common::typed::Typed;
 use crate::common::waiting_guard;
 use crate::support::reflection::{learnt, services};
 use crate::support::{identity, tls_client};

@@ -26,6 +26,7 @@ use crate::common::breaking_proxy::Cutting;
 use crate::common::clusters::{self, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
+use crate::common::typed::Typed;
 use crate::support::counting::{Count, LARGE, Served, StoredCount, TIMEOUT, add, client, count, spawn};
 use crate::support::scripted::assert_idle;
 

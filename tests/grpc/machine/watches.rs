@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::watched;
+use crate::common::typed::Typed;
 use crate::common::waiting_guard;
 use crate::support::scripted::in_time;
 

@@ -13,6 +13,8 @@ use conveyor_raft::{RaftNode, ReadConsistency, StateMachine};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+use crate::common::typed::Typed;
+
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The answer to the query "large" takes several parts, and is more than gRPC's default limit.
 pub(crate) const LARGE: usize = 5 << 20;
