@@ -9,10 +9,10 @@ use tonic::transport::Channel;
 use crate::commands::balancer::warn_of_balancers;
 use crate::commands::client::{Client, ClientArgs, answer};
 use crate::commands::output::{note, say};
-use crate::node::ReportedAdvice;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{TriggerSnapshotRequest, TriggerSnapshotResponse};
 use crate::server::failure::{Exit, Failure};
+use crate::types::AdviceKind;
 
 /// How long a snapshot may take without `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -66,7 +66,7 @@ async fn until_hopeless(client: &Client, node: Channel) -> Failure {
             Err(failure) => break format!("the node no longer answers: {failure}"),
         };
 
-        if ReportedAdvice::NoSnapshot.is_in(&status) {
+        if status.advises(AdviceKind::SnapshotFails) {
             break status.advice().to_owned();
         }
         if status.applied_index == 0 {

@@ -38,7 +38,7 @@ pub(super) fn remove_causes(status: &mut StatusResponse) {
     status.failure = status.failure.as_deref().map(without_cause);
 
     // A member sends all its advice as one text, in which nothing marks the end of a quotation.
-    let given = QUOTING.iter().filter(|(kind, _)| status.advice_kinds.contains(&format!("{kind:?}")));
+    let given = QUOTING.iter().filter(|(kind, _)| status.advises(*kind));
     let given = Vec::from_iter(given.map(|(_, what)| *what));
     if !given.is_empty() {
         status.advice = Some(format!("{} ({SEE_STATUS})", given.join("; ")));

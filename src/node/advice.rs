@@ -4,7 +4,7 @@
 
 use super::context::NodeContext;
 use super::events::NodeEvent;
-use super::status::{CONTESTED_ADVICE, PublishedStatus, Stale};
+use super::status::{PublishedStatus, Stale};
 use crate::types::AdviceKind;
 
 impl NodeContext {
@@ -102,7 +102,9 @@ impl NodeContext {
         };
         let replicas = members.members().map(|member| member.replica);
         let contested = replicas.filter(|replica| transport.is_contested(*replica));
-        let sentence = |replica| format!("{CONTESTED_ADVICE} {replica}, which has the same id: stop one of the two");
+        // Release 0.2.0 looks for these words.
+        let refuses = "this node refuses an empty data directory in favour of";
+        let sentence = |replica| format!("{refuses} {replica}, which has the same id: stop one of the two");
         contested.map(sentence).collect()
     }
 

@@ -51,7 +51,6 @@ pub use handle::session::{Session, SessionError};
 pub use handle::{DEFAULT_DEADLINE, Proposal, ProposeOptions, RaftNode};
 pub use proposal::envelope::{InSession, decode_command};
 pub use start::builder::NodeBuilder;
-pub(crate) use status::ReportedAdvice;
 pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,

@@ -154,34 +154,15 @@ pub struct SnapshotCounters {
     pub chunks_sent: u64,
 }
 
-/// The advice of a node whose last attempt at a snapshot has failed.
-/// Other releases look for this text, so it must not change.
-pub(crate) const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
+impl StatusResponse {
+    /// Whether the node has answered with advice of this kind.
+    pub(crate) fn advises(&self, kind: AdviceKind) -> bool {
+        self.advice_kinds.contains(&format!("{kind:?}"))
+    }
 
-/// Part of the advice of a node that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a
-/// replacement at another node can look for it. So this text must not change.
-pub(crate) const CONTESTED_ADVICE: &str = "this node refuses an empty data directory in favour of";
-
-/// Advice on which another process acts. Only its text is sent, also by other releases.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ReportedAdvice<'a> {
-    /// See [`NO_SNAPSHOT_ADVICE`].
-    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "the commands use it"))]
-    NoSnapshot,
-    /// See [`CONTESTED_ADVICE`].
-    Contested { node: NodeId, incarnation: &'a str },
-}
-
-impl ReportedAdvice<'_> {
-    /// Whether a node has answered with this advice. No other code decides by the text of advice.
-    pub(crate) fn is_in(self, status: &StatusResponse) -> bool {
-        let advice = status.advice();
-        match self {
-            Self::NoSnapshot => advice.contains(NO_SNAPSHOT_ADVICE),
-            Self::Contested { node, incarnation } => {
-                advice.contains(&format!("{CONTESTED_ADVICE} {node}@{incarnation}"))
-            }
-        }
+    /// Whether the node refuses an empty data directory in favour of this member, whose ID only the text has.
+    pub(crate) fn is_contested(&self, node: NodeId, incarnation: impl std::fmt::Display) -> bool {
+        self.advises(AdviceKind::Contested) && self.advice().contains(&format!(" {node}@{incarnation}"))
     }
 }
 
@@ -272,12 +253,11 @@ pub(crate) fn leader_hint(node: Option<NodeId>, configuration: Option<&Arc<Confi
 
 #[cfg(test)]
 #[test]
-fn the_advice_of_earlier_releases_is_recognised() {
-    let advice = "no snapshot can be written, so the log grows: disk full; this node refuses an empty data directory \
-                  in favour of 2@0a, which has the same id: stop one of the two";
-    let status = StatusResponse { advice: Some(advice.to_owned()), ..StatusResponse::default() };
-    let contested = |node| ReportedAdvice::Contested { node, incarnation: "0a" };
+fn advice_is_recognised_by_its_kind_and_not_by_a_quotation() {
+    let advice = Some("this node refuses an empty data directory in favour of 12@0a".to_owned());
+    let of =
+        |kind: &str| StatusResponse { advice: advice.clone(), advice_kinds: vec![kind.into()], ..Default::default() };
 
-    assert!(ReportedAdvice::NoSnapshot.is_in(&status) && contested(2).is_in(&status));
-    assert!(!ReportedAdvice::NoSnapshot.is_in(&StatusResponse::default()) && !contested(3).is_in(&status));
+    assert!(of("Contested").is_contested(12, "0a") && !of("Contested").is_contested(2, "0a"));
+    assert!(of("SnapshotFails").advises(AdviceKind::SnapshotFails) && !of("SnapshotFails").is_contested(12, "0a"));
 }

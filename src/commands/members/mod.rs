@@ -18,7 +18,6 @@ use crate::commands::output::{self, note, say};
 use crate::commands::status::why_unreached;
 use crate::grpc::detail;
 use crate::grpc::services::membership::BUSY;
-use crate::node::ReportedAdvice;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_change::Change;
 use crate::proto::{
@@ -444,8 +443,7 @@ async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bo
 /// Whether a member refuses an empty data directory because `member` is connected. The operator would take that one for
 /// the voter.
 async fn is_contested(client: &Client, member: &Member) -> bool {
-    let advice = ReportedAdvice::Contested { node: member.node_id, incarnation: &member.incarnation };
-    find_status(client, None, |status| advice.is_in(status)).await.is_some()
+    find_status(client, None, |status| status.is_contested(member.node_id, &member.incarnation)).await.is_some()
 }
 
 /// The first `wanted` status of a member that any of the endpoints, or `another`, can get.

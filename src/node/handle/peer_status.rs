@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use crate::network::{Forward, ForwardOutcome, Forwarded, Unsent};
-use crate::node::ReportedAdvice;
 use crate::node::context::NodeContext;
 use crate::node::inbox::Request;
 use crate::proto::member_status::Answer;
@@ -97,10 +96,11 @@ impl<S> RaftNode<S> {
     /// Whether any member refuses an empty data directory because this one is connected. All are asked, since the
     /// refused node dials only those in its list.
     pub(super) async fn is_contested(&self, member: ReplicaId, timeout: Duration) -> bool {
-        let incarnation = member.incarnation.to_string();
-        let advice = ReportedAdvice::Contested { node: member.node, incarnation: &incarnation };
         let all = self.status_of_all(timeout).await;
-        all.iter().any(|asked| matches!(&asked.answer, Some(Answer::Status(status)) if advice.is_in(status)))
+        all.iter().any(|asked| match &asked.answer {
+            Some(Answer::Status(status)) => status.is_contested(member.node, member.incarnation),
+            _ => false,
+        })
     }
 
     pub(super) fn query(&self, node: NodeId, query: &'static [u8], timeout: Duration) -> oneshot::Receiver<Forwarded> {

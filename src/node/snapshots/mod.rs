@@ -30,7 +30,7 @@ use super::context::NodeContext;
 use super::events::NodeEvent;
 use super::facts::Facts;
 use super::metrics::transfers::TransferMetrics;
-use super::status::{NO_SNAPSHOT_ADVICE, SnapshotCounters};
+use super::status::SnapshotCounters;
 use crate::core::{RaftCore, SnapshotInput};
 use crate::network::ForwardOutcome;
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
@@ -377,7 +377,9 @@ impl Snapshots {
                     None => (error.to_string(), RETRY),
                 };
 
-                context.advise(AdviceKind::SnapshotFails, format!("{NO_SNAPSHOT_ADVICE}: {why}"));
+                // Release 0.2.0 looks for these words.
+                context
+                    .advise(AdviceKind::SnapshotFails, format!("no snapshot can be written, so the log grows: {why}"));
                 context.emit(NodeEvent::SnapshotFailed { why });
                 self.taking = Taking::Not(now + pause);
                 self.wanted = true;
