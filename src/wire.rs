@@ -47,12 +47,10 @@ pub(crate) const MAX_INDEX: LogIndex = 1 << 62;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extensions {
     pub(crate) lz4: bool,
-    pub(crate) forward_batches: bool,
-    pub(crate) forward_runs: bool,
 }
 
 impl Extensions {
-    pub(crate) const ALL: Self = Self { lz4: true, forward_batches: true, forward_runs: true };
+    pub(crate) const ALL: Self = Self { lz4: true };
 }
 
 /// A receiver's limits. Both sides send within the smaller ones.

@@ -22,9 +22,7 @@ impl Leader {
             Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
             Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
             Outcome::Overloaded(overloaded) => {
-                // A node of 0.1.13 describes its limit in `budget`.
-                let why = if overloaded.why.is_empty() { &overloaded.budget } else { &overloaded.why };
-                return Some(Attempt::again(format!("overloaded: {why}"), overloaded.retry_after_ms));
+                return Some(Attempt::again(format!("overloaded: {}", overloaded.why), overloaded.retry_after_ms));
             }
             Outcome::NotAppended(refusal) => return Some(Attempt::again(&refusal.why, 0)),
             _ => return None,

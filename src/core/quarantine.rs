@@ -6,14 +6,11 @@
 //! leadership to any voter whose state machine works. If all have stopped it must lead, or the entry that
 //! skips the poisoned one could never be committed.
 
-use super::{Change, RaftCore, RaftRole, ReplicaState, Versions};
+use super::{Change, RaftCore, RaftRole, ReplicaState};
 use crate::types::{LogIndex, Micros, Timeouts};
 
 /// Additional election timeouts before it campaigns.
 const EXTRA_TIMEOUTS: Timeouts = Timeouts(4);
-
-/// The feature level from which on every member tells where it has stopped. Earlier releases tell some index before.
-const TELLS_STOP: u32 = 2;
 
 impl RaftCore {
     pub(super) fn quarantine(&mut self, now: Micros, index: LogIndex) {
@@ -90,12 +87,8 @@ impl RaftCore {
         }
 
         // A skip needs a quorum of replicas that have stopped without applying the entry.
-        let exact = Versions::unpack(self.feature_level()).level >= TELLS_STOP;
-        let quorum = self.is_quorum_with(|peer| match peer.applied {
-            Some((applied, ReplicaState::Quarantined)) if exact => applied == index.saturating_sub(1),
-            Some((applied, ReplicaState::Quarantined)) => applied < *index,
-            _ => false,
-        });
+        let stopped = Some((index.saturating_sub(1), ReplicaState::Quarantined));
+        let quorum = self.is_quorum_with(|peer| peer.applied == stopped);
         (!quorum).then_some("no majority is known to have stopped at it; try again in a moment")
     }
 }

@@ -435,9 +435,7 @@ impl Head {
         limits: &FrameLimits,
     ) -> Result<Self, Malformed> {
         let raw: HeaderPart = zerocopy::transmute!(*bytes);
-        let kind = Kind::from_number(raw.kind)
-            .filter(|kind| *kind != Kind::ForwardBatch || extensions.forward_batches)
-            .ok_or(Malformed::UnknownKind(raw.kind))?;
+        let kind = Kind::from_number(raw.kind).ok_or(Malformed::UnknownKind(raw.kind))?;
         if kind.class() != class || kind.is_reply() != replies {
             return Err(Malformed::WrongStream(raw.kind));
         }

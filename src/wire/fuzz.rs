@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::assemble::FrameAssembler;
 use super::frame::Fixed;
-use super::hello::HELLO_MAX;
+use super::hello::{HELLO_MAX, addresses_fit};
 use super::{
     Assembler, Extensions, ForwardAssembler, ForwardBatch, ForwardFrame, FrameLimits, HELLO_FIXED, Hello, Malformed,
     encode_into, encode_reply,
@@ -35,8 +35,12 @@ pub fn hello(bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     };
 
+    // The byte of the extensions is always written, and may have been absent.
+    if !addresses_fit(&hello.facts) {
+        return Ok(());
+    }
     let again = hello.encode();
-    if again.len() > bytes.len() || again.get(10..HELLO_FIXED) != bytes.get(10..HELLO_FIXED) {
+    if again.len() > bytes.len() + 1 || again.get(10..HELLO_FIXED) != bytes.get(10..HELLO_FIXED) {
         return Err(format!("{hello:?} is written differently"));
     }
     match Hello::decode(&again) {
@@ -59,7 +63,7 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     let limits = FrameLimits { body: limit, entry: limit };
     let replies = which & 4 != 0;
     let class = LinkClass::ALL.get(usize::from(which & 3)).copied().unwrap_or(LinkClass::Control);
-    let extensions = Extensions { lz4: which & 8 != 0, ..Extensions::ALL };
+    let extensions = Extensions { lz4: which & 8 != 0 };
     let read = |pieces: &[Bytes]| match class {
         LinkClass::Forward => {
             let frames = ForwardAssembler::new(class, replies, limits);

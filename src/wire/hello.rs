@@ -19,10 +19,9 @@ const MAGIC: [u8; 8] = *b"cnvyraft";
 const FLAG_BLANK: u8 = 1;
 const FLAG_REPAIRING: u8 = 2;
 const EXTENSION_LZ4: u8 = 1;
-const EXTENSION_FORWARD_BATCHES: u8 = 2;
-/// It is among the extensions, because 0.1.13 refuses a hello with an unknown flag.
+/// Release 0.2.0 sends and takes forwarded batches and runs only if these bits are set.
+const BATCHES_AND_RUNS: u8 = 2 | 8;
 const ABSTAINS: u8 = 4;
-const EXTENSION_FORWARD_RUNS: u8 = 8;
 /// See [`split_offer`].
 const OFFERS_LEVEL_5: u8 = 16;
 
@@ -167,11 +166,7 @@ impl Hello {
                 peer_address,
                 client_endpoint,
             },
-            extensions: Extensions {
-                lz4: bits & EXTENSION_LZ4 != 0,
-                forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
-                forward_runs: bits & EXTENSION_FORWARD_RUNS != 0,
-            },
+            extensions: Extensions { lz4: bits & EXTENSION_LZ4 != 0 },
         })
     }
 
@@ -180,15 +175,12 @@ impl Hello {
         let facts = &self.facts;
         let (offer, offers_level_5) = split_offer(facts.knows_level);
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
-            | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES)
-            | (u8::from(self.extensions.forward_runs) * EXTENSION_FORWARD_RUNS)
+            | BATCHES_AND_RUNS
             | (u8::from(facts.abstains) * ABSTAINS)
             | (u8::from(offers_level_5) * OFFERS_LEVEL_5);
-        let extensions = (bits != 0).then_some(bits);
-        let fits = len_with_addresses(facts) + extensions.as_slice().len() <= HELLO_MAX;
         let (peer, client) =
-            if fits { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
-        let len = size_of::<Raw>() + 4 + peer.len() + client.len() + extensions.as_slice().len();
+            if addresses_fit(facts) { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
+        let len = size_of::<Raw>() + 4 + peer.len() + client.len() + 1;
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
 
@@ -223,7 +215,7 @@ impl Hello {
             out.put_u16_le(text.len() as u16);
             out.put_slice(text.as_bytes());
         }
-        out.put_slice(extensions.as_slice());
+        out.put_u8(bits);
         out.freeze()
     }
 }

@@ -1,4 +1,4 @@
-//! Compression and batches, which go only to peers whose hello announces them.
+//! Batches, and compression, which goes only to peers whose hello announces it.
 
 use bytes::Bytes;
 use conveyor_raft::PeerCompression;
@@ -104,6 +104,6 @@ fn a_peer_that_announces_nothing_gets_plain_frames() {
     (one.transport).forward_all(2, vec![command(0).0, command(1).0]);
     let mut starts = [(); 3].map(|()| starts.recv_timeout(WAIT).expect("a frame"));
     starts.sort_unstable();
-    assert_eq!(starts, [[0x10, 0], [0x3c, 0], [0x41, 0]]);
+    assert_eq!(starts, [[0x10, 0], [0x3e, 0], [0x41, 0]]);
     one.drop_but(&["proposals and questions passed on"]);
 }

@@ -325,7 +325,7 @@ fn every_malformed_field_of_a_request_is_refused() {
     assert!(cases > 150, "{cases}");
     for (class, good, unannounced, faults) in extended_frames() {
         send((class, Some(3)), &good, false);
-        assert_eq!(send((class, None), &good, true), Some(unannounced));
+        assert_eq!(send((class, None), &good, unannounced.is_some()), unannounced);
         for &(at, value, code) in faults {
             let mut frame = good.clone();
             frame[at] = value;
@@ -338,8 +338,8 @@ fn every_malformed_field_of_a_request_is_refused() {
 /// The place of a wrong byte, its value, and the code.
 type Fault = (usize, u8, u64);
 
-/// Frames of extensions, each with its class, the code if the hello has not announced it, and its faults.
-fn extended_frames() -> [(u8, Vec<u8>, u64, &'static [Fault]); 3] {
+/// Compressed frames and a batch, each with its class, the code if the hello has not announced LZ4, and its faults.
+fn extended_frames() -> [(u8, Vec<u8>, Option<u64>, &'static [Fault]); 3] {
     let compressed = |number| {
         let kind = KINDS.iter().find(|row| row.kind == number).expect("listed");
         // A literal, a match of 14 bytes and five literals.
@@ -375,7 +375,11 @@ fn extended_frames() -> [(u8, Vec<u8>, u64, &'static [Fault]); 3] {
         (52, 0, 0x20),    // bytes behind the last command
         (52, 2, 0x20),    // a command beyond the body
     ];
-    [(2, compressed(0x41), 0x24, of_block), (3, compressed(0x3c), 0x24, of_block), (3, batch, 0x22, of_batch)]
+    [
+        (2, compressed(0x41), Some(0x24), of_block),
+        (3, compressed(0x3c), Some(0x24), of_block),
+        (3, batch, None, of_batch),
+    ]
 }
 
 /// What the hand-made acceptor answers next: on a connection of that class, these bytes.

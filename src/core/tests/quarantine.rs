@@ -76,15 +76,13 @@ fn an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
 }
 
 #[test]
-fn members_that_stopped_earlier_count_only_while_they_may_run_older_releases() {
-    for (level, applied, counts) in [(1, 0, true), (2, 0, false), (1, 2, false)] {
+fn members_that_stopped_at_another_entry_do_not_count() {
+    for (applied, counts) in [(0, false), (1, true), (2, false)] {
         let mut one = stopped();
-        let (_, configuration) = one.core.configurations.last_mut().expect("one");
-        std::sync::Arc::make_mut(configuration).feature_level = level;
         one.has_applied(2, ReplicaState::Quarantined, applied);
         // By then it is silent, so only the count of those that stopped decides.
         let refusal = one.core.skip_refusal(one.now + T_MAX, &Change::Skip(2));
-        assert_eq!(refusal.is_none(), counts, "level {level}, at {applied}");
+        assert_eq!(refusal.is_none(), counts, "at {applied}");
     }
 }
 

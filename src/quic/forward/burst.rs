@@ -1,4 +1,4 @@
-//! Encodes the proposals of one write, in the forms that the peer understands.
+//! Encodes the proposals of one write.
 
 use bytes::{Bytes, BytesMut};
 
@@ -18,30 +18,24 @@ pub(crate) struct Burst {
     pub(super) frames: u64,
     pub(super) batches: u64,
     tail: BytesMut,
-    /// `None` if the peer takes no batches.
-    batch: Option<ForwardBatch>,
-    /// Whether a run of several commands is sent as one request. Short runs would compress worse than one batch of all.
-    pub(crate) takes_runs: bool,
+    batch: ForwardBatch,
     compressor: Option<Compressor>,
 }
 
 impl Burst {
     pub(crate) fn new(extensions: Extensions) -> Self {
-        Self {
-            batch: extensions.forward_batches.then(ForwardBatch::default),
-            takes_runs: extensions.forward_runs && !extensions.lz4,
-            compressor: extensions.lz4.then(Compressor::default),
-            ..Self::default()
-        }
+        Self { compressor: extensions.lz4.then(Compressor::default), ..Self::default() }
+    }
+
+    /// Whether a run of several commands is sent as one request. Short runs would compress worse than one batch of all.
+    pub(crate) fn takes_runs(&self) -> bool {
+        self.compressor.is_none()
     }
 
     /// Adds the request with the next number. A run or a large payload gets a frame of its own.
     pub(crate) fn add(&mut self, request: &ForwardRequest, payload: &Bytes) {
-        if let Some(batch) = &mut self.batch
-            && (request.kind, request.term, request.count) == (EntryKind::Command, 0, 1)
-            && payload.len() < COPY_BELOW
-        {
-            if batch.push(request, payload) >= BATCH_BYTES {
+        if (request.kind, request.term, request.count) == (EntryKind::Command, 0, 1) && payload.len() < COPY_BELOW {
+            if self.batch.push(request, payload) >= BATCH_BYTES {
                 self.close_batch();
             }
         } else {
@@ -59,7 +53,7 @@ impl Burst {
     }
 
     fn close_batch(&mut self) {
-        if let Some((head, body)) = self.batch.as_mut().and_then(ForwardBatch::take) {
+        if let Some((head, body)) = self.batch.take() {
             self.frame(&body, |len, out| head.encode(len, out));
             self.batches += 1;
         }

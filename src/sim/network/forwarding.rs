@@ -211,7 +211,7 @@ impl Links {
         let connection = self.connect(follower, to);
 
         let all = &mut self.forwarding;
-        let takes_runs = connection.is_none_or(|number| Burst::new(all.connections[&number].extensions).takes_runs);
+        let takes_runs = connection.is_none_or(|number| Burst::new(all.connections[&number].extensions).takes_runs());
         let forwards = if takes_runs { forwards } else { forwards.into_iter().flat_map(Forward::singles).collect() };
 
         let mut requests = Vec::new();
@@ -279,8 +279,7 @@ impl Links {
 
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
-        let forward_runs = self.forwarding.next_connection % 4 < 3;
-        let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800), forward_runs };
+        let extensions = Extensions { lz4: random.chance(200) };
         let own = self.ports.get(&follower.0)?;
         let peer = self.ports.get(&to)?;
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {

@@ -170,7 +170,7 @@ fn every_malformed_field_of_a_forward_is_refused() {
     for (at, value, expected) in [
         (0, 0x00, Malformed::UnknownKind(0)),
         (0, 0x34, Malformed::UnknownKind(0x34)),
-        (0, 0x3e, Malformed::UnknownKind(0x3e)),
+        (0, 0x3e, field("fixed_len is not that of the kind")),
         (0, 0x3d, Malformed::WrongStream(0x3d)),
         (0, 0x10, Malformed::WrongStream(0x10)),
         (1, 1, Malformed::Reserved),

@@ -548,7 +548,7 @@ fn a_hello_offers_level_5_among_its_extensions() {
         sent.facts.knows_level = HELD_AT_VERSION_2 | level;
         let bytes = sent.encode();
         assert_eq!(bytes[16..20], (HELD_AT_VERSION_2 | in_field).to_le_bytes());
-        assert_eq!(bytes.last(), Some(&16));
+        assert_eq!(bytes.last(), Some(&(16 | 10)));
         assert_eq!(Hello::decode(&bytes), Ok(sent));
 
         let mut in_field = bytes.to_vec();
@@ -563,8 +563,8 @@ fn hello_is_pinned_and_comes_back() {
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
     let fixed = bytes.first_chunk().expect("long enough");
     assert_eq!(Hello::length(fixed), Ok(bytes.len()));
-    assert_eq!(bytes.len(), 128 + 24 + 2 + 3 + 2 + 11);
-    assert_eq!(&bytes[..16], b"cnvyraft\xaa\x00\x01\x00\x03\x00\x01\x03");
+    assert_eq!(bytes.len(), 128 + 24 + 2 + 3 + 2 + 11 + 1);
+    assert_eq!(&bytes[..16], b"cnvyraft\xab\x00\x01\x00\x03\x00\x01\x03");
 
     let at = |from: usize, len: usize| bytes[from..from + len].to_vec();
     assert_eq!(at(16, 8), [4, 0, 0, 0, 5, 0, 0, 0]);
@@ -580,36 +580,29 @@ fn hello_is_pinned_and_comes_back() {
     assert_eq!(at(128, 16), [18; 16]);
     assert_eq!(at(144, 8), 19u64.to_le_bytes());
     assert_eq!(at(152, 5), *b"\x03\x00a:1");
-    assert_eq!(at(157, 13), *b"\x0b\x00https://b:2");
+    assert_eq!(at(157, 14), *b"\x0b\x00https://b:2\x0a");
 }
 
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"\xe0something new");
+    *bytes.last_mut().expect("the extensions") |= 0xe0;
+    bytes.extend_from_slice(b"something new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
 }
 
 #[test]
-fn extensions_follow_the_addresses() {
-    for bits in [1, 2, 8] {
-        let extensions = Extensions { lz4: bits == 1, forward_batches: bits == 2, forward_runs: bits == 8 };
-        let extended = Hello { extensions, ..hello() };
-        let bytes = extended.encode();
-        assert_eq!(bytes[10..], [&hello().encode()[10..], &[bits]].concat());
-        assert_eq!(Hello::decode(&bytes), Ok(extended));
-    }
-}
-
-#[test]
-fn a_node_that_abstains_says_so_where_earlier_releases_ignore_it() {
+fn extensions_and_an_abstention_follow_the_addresses() {
     let mut abstaining = hello();
     abstaining.facts.abstains = true;
-    let bytes = abstaining.encode();
-    assert_eq!(bytes[10..], [&hello().encode()[10..], &[4]].concat());
-    assert_eq!(Hello::decode(&bytes), Ok(abstaining));
+    for (sent, bit) in [(Hello { extensions: Extensions::ALL, ..hello() }, 1), (abstaining, 4)] {
+        let mut expected = hello().encode().to_vec();
+        *expected.last_mut().expect("the extensions") |= bit;
+        assert_eq!(sent.encode(), expected);
+        assert_eq!(Hello::decode(&expected), Ok(sent));
+    }
 }
 
 #[test]
@@ -621,7 +614,7 @@ fn malformed_hellos_are_refused() {
         Hello::decode(&bytes)
     };
     assert_eq!(with(0, b'X'), Err(HelloError::Magic));
-    assert_eq!(with(8, 0xab), Err(HelloError::Length));
+    assert_eq!(with(8, 0xac), Err(HelloError::Length));
     assert_eq!(with(10, 9), Err(HelloError::Versions));
     assert_eq!(with(14, 7), Err(HelloError::Class(7)));
     assert_eq!(with(15, 4), Err(HelloError::Reserved));
@@ -629,7 +622,8 @@ fn malformed_hellos_are_refused() {
     assert_eq!(with(153, 0xff), Err(HelloError::Address));
     assert_eq!(with(154, 0xff), Err(HelloError::Address));
 
-    for cut in 0..good.len() {
+    // The extensions may be absent.
+    for cut in 0..good.len() - 1 {
         let mut bytes = good[..cut].to_vec();
         Hello::decode(&bytes).expect_err("cut off");
         if cut >= 10 {

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::{
@@ -442,12 +441,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let mut audit = audit(&origin, "CreateSnapshot", &request.get_ref().snapshot_id);
         let made = self.create_requested(request.get_ref(), deadline::asked(&request));
         let made = made.await.inspect(|made| audit.set_object(made.id.as_str()));
-        let made = audit.end(made)?;
-        // Without this header, `backup create` of 0.1.13 warns that the node confirms no backups.
-        let confirmed = if made.id.is_unconfirmed() { "false" } else { "true" };
-        let mut response = Response::new(metadata(made));
-        response.metadata_mut().insert("conveyor-raft-confirmed", MetadataValue::from_static(confirmed));
-        Ok(response)
+        Ok(Response::new(metadata(audit.end(made)?)))
     }
 
     async fn list_snapshots(
