@@ -1,7 +1,7 @@
 //! Connections and errors of the commands that call a cluster.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
@@ -98,20 +98,6 @@ pub(crate) struct Reached {
     pub(crate) endpoint: String,
     pub(crate) channel: Channel,
     pub(crate) view: MembershipResponse,
-}
-
-/// The endpoint that has answered last.
-pub(crate) struct Answered {
-    endpoint: String,
-    /// The connection of the last change. Those of the library's client would not do: they ping every second, for
-    /// which a proxy may cut a slow call.
-    channel: Option<Channel>,
-}
-
-impl Answered {
-    pub(crate) fn at(endpoint: String) -> Self {
-        Self { endpoint, channel: None }
-    }
 }
 
 fn cluster_client(
@@ -214,103 +200,13 @@ impl Client {
 
     /// A connection to the first endpoint that answers.
     pub(crate) async fn any(&self) -> Result<Channel, Failure> {
-        let mut last = Failure::new("no endpoint given");
-        for endpoint in &self.endpoints {
-            match self.channel(endpoint).await {
-                Ok(channel) => return Ok(channel),
-                Err(failure) => last = failure,
-            }
-        }
-        Err(last)
+        fail_over(&self.endpoints, |_| true, async |endpoint| self.channel(endpoint).await).await
     }
 
     /// Makes a call that is safe to repeat at one endpoint after the other, until a node can serve it.
     pub(crate) async fn at_any<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Failure>) -> Result<T, Failure> {
-        let mut last = Failure::new("no endpoint given");
-        for endpoint in &self.endpoints {
-            match async { call(self.channel(endpoint).await?).await }.await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => {
-                    let is_final = !matches!(failure.exit(), Exit::Unavailable | Exit::Unknown);
-                    // An attempt with an unknown outcome may still take effect, whatever later ones say.
-                    last = match last.exit() {
-                        Exit::Unknown => Failure::new(format!("{last}; then {failure}")).with(Exit::Unknown),
-                        _ => failure,
-                    };
-                    if is_final {
-                        break;
-                    }
-                }
-            }
-        }
-        Err(last)
-    }
-
-    /// Makes a call that must not take effect twice. It goes to the next endpoint only while nothing was done.
-    ///
-    /// It begins where a node has `answered` last, and updates that. A `probe` is a read that tests a new connection.
-    pub(crate) async fn once_at_any<T>(
-        &self,
-        answered: &mut Answered,
-        probe: impl AsyncFn(Channel) -> Result<(), Failure>,
-        call: impl AsyncFn(Channel) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let first = answered.endpoint.clone();
-        let mut others: Vec<_> = self.endpoints.iter().collect();
-        // The first endpoint also comes last, twice. It may be a balancer, and two of its five nodes may hang.
-        let position = others.iter().position(|endpoint| **endpoint == first);
-        others.rotate_left(position.map_or(0, |position| position + 1));
-
-        let mut last = Failure::new("no endpoint given");
-        for endpoint in [&first].into_iter().chain(others).chain([&first]) {
-            let attempt = async {
-                let channel = match answered.channel.take() {
-                    Some(channel) => channel,
-                    None => self.live_channel(endpoint, &probe).await?,
-                };
-                let outcome = call(channel.clone()).await?;
-                answered.endpoint.clone_from(endpoint);
-                answered.channel = Some(channel);
-                Ok::<_, Failure>(outcome)
-            };
-
-            match attempt.await {
-                Err(failure) if failure.exit() == Exit::Unavailable => last = failure,
-                ended => return ended,
-            }
-        }
-        Err(last)
-    }
-
-    /// A new connection on which `probe` was answered, since a dead endpoint would leave a change's outcome unknown.
-    async fn live_channel(
-        &self,
-        endpoint: &str,
-        probe: &impl AsyncFn(Channel) -> Result<(), Failure>,
-    ) -> Result<Channel, Failure> {
-        /// A balancer gives each connection to its next node, and two of five may be down.
-        const DIALS: usize = 3;
-        let began = Instant::now();
-        let mut dialled = self.dial_and_ask(endpoint, probe).await;
-        for _ in 1..DIALS {
-            if dialled.is_err() && began.elapsed() < self.timeout() {
-                dialled = self.dial_and_ask(endpoint, probe).await;
-            }
-        }
-        dialled
-    }
-
-    async fn dial_and_ask(
-        &self,
-        endpoint: &str,
-        probe: &impl AsyncFn(Channel) -> Result<(), Failure>,
-    ) -> Result<Channel, Failure> {
-        let channel = self.channel(endpoint).await?;
-        match probe(channel.clone()).await {
-            Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
-            // A refusal is an answer too.
-            _ => Ok(channel),
-        }
+        let goes_on = |exit| matches!(exit, Exit::Unavailable | Exit::Unknown);
+        fail_over(&self.endpoints, goes_on, async |endpoint| call(self.channel(endpoint).await?).await).await
     }
 
     /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
@@ -433,6 +329,35 @@ impl Client {
         request.set_timeout(self.timeout);
         request
     }
+}
+
+/// Makes an attempt at one endpoint after the other, while it fails with an exit code after which it `goes_on`.
+///
+/// Unlike the library's client, this tries each endpoint once and sends no pings. So a command fails at once if no node
+/// listens, and no proxy cuts a slow call.
+pub(crate) async fn fail_over<T>(
+    endpoints: &[String],
+    goes_on: fn(Exit) -> bool,
+    mut attempt: impl AsyncFnMut(&str) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let mut last = Failure::new("no endpoint given");
+    for endpoint in endpoints {
+        let failure = match attempt(endpoint).await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
+
+        let is_final = !goes_on(failure.exit());
+        // An attempt with an unknown outcome may still take effect, whatever later ones say.
+        last = match last.exit() {
+            Exit::Unknown => Failure::new(format!("{last}; then {failure}")).with(Exit::Unknown),
+            _ => failure,
+        };
+        if is_final {
+            break;
+        }
+    }
+    Err(last)
 }
 
 /// The failure of a call of the library's client that changes nothing of the state, such as a read.

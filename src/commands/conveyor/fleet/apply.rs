@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::Args;
 use prost::Message;
@@ -10,7 +11,7 @@ use tonic::transport::Channel;
 use super::changes::{Change, ChangeArgs, Editor};
 use super::differences;
 use super::reads::{CURRENT, PAGE};
-use crate::commands::client::{Answered, Client, answer, read, unanswered};
+use crate::commands::client::{Client, answer, fail_over, read, unanswered};
 use crate::commands::conveyor::manifest::Manifests;
 use crate::commands::output::{note, printable};
 use crate::proto::ListPipelinesRequest;
@@ -18,7 +19,7 @@ use crate::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use crate::proto::conveyor_etl::router::{CreatePipelineRequest, PipelineConfig, UpdatePipelineRequest};
 use crate::proto::router_client::RouterClient;
 use crate::router::{PipelineFilter, RouterCommand};
-use crate::server::failure::{Context, Failure};
+use crate::server::failure::{Context, Exit, Failure};
 
 #[derive(Debug, Args)]
 pub(super) struct ApplyArgs {
@@ -54,7 +55,7 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     let (stored, endpoint) = stored.with_size(PAGE).all_with_endpoint().await.map_err(unanswered)?;
     // The writes have a connection of their own, and a proxy may allow only one.
     editor.client.disconnect()?;
-    let mut answered = Answered::at(endpoint);
+    let mut answered = Answered { endpoint, channel: None };
     let stored = stored.pipelines;
     let stored: HashMap<_, _> = stored.iter().map(|record| (&record.pipeline_id, record)).collect();
 
@@ -126,6 +127,12 @@ fn tell_what_is_ignored(manifests: &Manifests) {
     }
 }
 
+/// The endpoint that has answered last, and the connection of the last change.
+struct Answered {
+    endpoint: String,
+    channel: Option<Channel>,
+}
+
 /// Makes the call that Conveyor's operator makes.
 async fn write(client: &Client, answered: &mut Answered, config: &PipelineConfig, exists: bool) -> Result<(), Failure> {
     let call = async |node| {
@@ -141,12 +148,48 @@ async fn write(client: &Client, answered: &mut Answered, config: &PipelineConfig
         };
         success.then_some(()).ok_or_else(|| Failure::new(error))
     };
-    // A repeated update could undo a newer one.
-    client.once_at_any(answered, async |node| probe(client, node).await, call).await
+
+    // The first endpoint also comes last, twice. It may be a balancer, and two of its five nodes may hang.
+    let mut endpoints = client.endpoints().to_vec();
+    let position = endpoints.iter().position(|endpoint| *endpoint == answered.endpoint);
+    endpoints.rotate_left(position.map_or(0, |position| position + 1));
+    endpoints.insert(0, answered.endpoint.clone());
+    endpoints.push(answered.endpoint.clone());
+
+    let attempt = async |endpoint: &str| {
+        let channel = match answered.channel.take() {
+            Some(channel) => channel,
+            None => live_channel(client, endpoint).await?,
+        };
+        call(channel.clone()).await?;
+        *answered = Answered { endpoint: endpoint.to_owned(), channel: Some(channel) };
+        Ok(())
+    };
+    // A repeated update could undo a newer one, so it goes on only while nothing was done.
+    fail_over(&endpoints, |exit| exit == Exit::Unavailable, attempt).await
+}
+
+/// A new connection on which a node has answered, since a dead endpoint would leave a change's outcome unknown.
+async fn live_channel(client: &Client, endpoint: &str) -> Result<Channel, Failure> {
+    /// A balancer gives each connection to its next node, and two of five may be down.
+    const DIALS: usize = 3;
+    let began = Instant::now();
+    let mut dialled = dial_and_ask(client, endpoint).await;
+    for _ in 1..DIALS {
+        if dialled.is_err() && began.elapsed() < client.timeout() {
+            dialled = dial_and_ask(client, endpoint).await;
+        }
+    }
+    dialled
 }
 
 /// Asks a node for an empty page of its own pipelines. A proxy may allow no other read than that of `apply`.
-async fn probe(client: &Client, node: Channel) -> Result<(), Failure> {
+async fn dial_and_ask(client: &Client, endpoint: &str) -> Result<Channel, Failure> {
+    let channel = client.channel(endpoint).await?;
     let request = client.request(ListPipelinesRequest { after: Some(char::MAX.into()), ..Default::default() });
-    read(RouterClient::new(node).list_pipelines(request).await).map(drop)
+    match read(RouterClient::new(channel.clone()).list_pipelines(request).await) {
+        Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
+        // A refusal is an answer too.
+        _ => Ok(channel),
+    }
 }
