@@ -31,7 +31,7 @@ use super::compression::Compression;
 use crate::types::{ClusterId, LogId, Micros};
 
 /// The version of the file format that is written; others are refused.
-pub const FORMAT_VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 
 pub(super) const HEAD_LEN: usize = 120;
 const MAGIC: [u8; 8] = *b"cnvysnap";

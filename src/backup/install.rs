@@ -19,7 +19,6 @@ use crate::node::start::abstention::has_run;
 use crate::node::start::founding::{CHECK_STORE, RECOVERED};
 use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::snapshot::last_of;
-use crate::state_machine::StateMachine;
 use crate::wal::{DirReader, LOCK_FILE, LogIdentity, META_FILE, OpenError, Verified, verify};
 
 /// Marks a restored directory whose files have begun to move. The data directory is no longer as it was judged then.
@@ -29,7 +28,7 @@ const BEGUN_COPY: &str = "TAKING-UP.copy";
 
 /// Replaces the blank log in `data_dir` by the restored one that waits at [`restored_directory`], and removes one that
 /// a crash left incomplete. Returns whether there was one. Call it before you open the node's store, which would be in
-/// the way. `machine` is not used, so a scratch one will do.
+/// the way.
 ///
 /// No other file in `data_dir` is touched, nor is a directory of that name in which a node has run. If `data_dir` is a
 /// symbolic link to a member's directory, this does nothing and returns `false`.
@@ -37,13 +36,11 @@ const BEGUN_COPY: &str = "TAKING-UP.copy";
 /// # Errors
 /// If a restored log waits, but is damaged, or `data_dir` is in use or holds a member's log, the remains of a log or a
 /// store without a log. Nothing is changed then. After an error of the file system, the next call continues.
-pub fn install_restored<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
-    drop(machine);
+pub fn install_restored(data_dir: &Path) -> Result<bool, RestoreError> {
     replace_blank(data_dir, None)
 }
 
-/// [`install_restored`] before there is a state machine, whose store may lie in the directory. If the `owner` of the
-/// directory is known, a restore for any other node is left alone.
+/// As [`install_restored`]. If the `owner` of the directory is known, a restore for any other node is left alone.
 pub(crate) fn replace_blank(data_dir: &Path, owner: Option<LogIdentity>) -> Result<bool, RestoreError> {
     let restored = restored_directory(data_dir);
     let incomplete = aside(&restored);

@@ -50,7 +50,7 @@ impl std::fmt::Debug for Space {
 
 /// A job on a backup.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub(crate) struct Job {
     gate: Arc<Gate>,
     cancelled: Arc<AtomicBool>,
     space: Option<Arc<Space>>,
@@ -58,7 +58,7 @@ pub struct Job {
 
 impl Job {
     /// A job with a rate of its own, bytes a second.
-    pub fn at_rate(bytes_per_second: u64) -> Self {
+    pub(crate) fn at_rate(bytes_per_second: u64) -> Self {
         Self {
             gate: Arc::new(Gate { bytes_per_second: bytes_per_second.max(1), next: Mutex::new(Instant::now()) }),
             space: None,
@@ -67,7 +67,7 @@ impl Job {
     }
 
     /// Another job that shares this one's rate.
-    pub fn another(&self) -> Self {
+    pub(crate) fn another(&self) -> Self {
         Self { gate: Arc::clone(&self.gate), space: None, cancelled: Arc::default() }
     }
 
@@ -104,7 +104,7 @@ impl Job {
     }
 
     /// Cancels the job when the result is dropped.
-    pub fn cancel_on_drop(&self) -> CancelOnDrop {
+    pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
         CancelOnDrop(Arc::clone(&self.cancelled))
     }
 
@@ -112,7 +112,7 @@ impl Job {
     ///
     /// # Errors
     /// If it was.
-    pub fn go_on(&self) -> io::Result<()> {
+    pub(crate) fn go_on(&self) -> io::Result<()> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(cancelled());
         }
@@ -131,7 +131,7 @@ impl Job {
     ///
     /// # Errors
     /// If the job was cancelled.
-    pub fn step(&self, bytes: usize) -> io::Result<()> {
+    pub(crate) fn step(&self, bytes: usize) -> io::Result<()> {
         if let Some(space) = &self.space {
             space.note(bytes, 0);
         }
@@ -179,7 +179,7 @@ impl<R: Read> Read for Watched<'_, R> {
 
 /// Cancels a job when it is dropped. [`Job::cancel_on_drop`] creates it.
 #[derive(Debug)]
-pub struct CancelOnDrop(Arc<AtomicBool>);
+pub(crate) struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {

@@ -6,31 +6,31 @@ use super::id::BackupId;
 
 /// A damaged backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
+pub(crate) struct Damaged {
     /// The name of the backup.
-    pub id: BackupId,
+    pub(crate) id: BackupId,
     /// What is wrong.
-    pub why: String,
+    pub(crate) why: String,
 }
 
 /// A backup in a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub(crate) struct Listed {
     /// The name of the backup.
-    pub id: BackupId,
+    pub(crate) id: BackupId,
     /// Bytes of its file.
-    pub size: u64,
+    pub(crate) size: u64,
     /// What the backup contains.
-    pub info: BackupInfo,
+    pub(crate) info: BackupInfo,
     /// How its state is compressed.
-    pub compression: Compression,
+    pub(crate) compression: Compression,
 }
 
 /// The backups of a directory, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
+pub(crate) struct Listing {
     /// The intact ones, by their heads.
-    pub whole: Vec<Listed>,
+    pub(crate) whole: Vec<Listed>,
     /// The damaged ones.
-    pub damaged: Vec<Damaged>,
+    pub(crate) damaged: Vec<Damaged>,
 }

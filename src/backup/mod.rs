@@ -6,6 +6,8 @@
 //! A backup holds the state and the id of its cluster, but no log, members or sessions. Restoring it
 //! creates a new cluster, so that two histories never meet.
 
+#![cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "only the service keeps a directory of backups"))]
+
 #[cfg(feature = "grpc")]
 mod automatic;
 mod compression;
@@ -32,23 +34,23 @@ pub(crate) use automatic::Series;
 pub use compression::{BackupLimits, Compression};
 pub use error::BackupError;
 pub use format::BackupInfo;
-#[doc(hidden)]
-pub use format::FORMAT_VERSION;
+#[cfg(feature = "grpc")]
+pub(crate) use format::FORMAT_VERSION;
 pub use id::{BackupId, BackupIdError};
 pub use install::install_restored;
 #[cfg(feature = "server")]
 pub(crate) use install::replace_blank;
-#[doc(hidden)]
-pub use job::{CancelOnDrop, Job};
-#[doc(hidden)]
-pub use listing::{Damaged, Listed, Listing};
+#[cfg(feature = "grpc")]
+pub(crate) use job::Job;
+#[cfg(feature = "grpc")]
+pub(crate) use listing::Listed;
 pub use restore::{RestoreError, Waiting, restored_directory};
 #[cfg(feature = "server")]
 pub(crate) use store::newest_of;
-#[doc(hidden)]
-pub use store::{BackupReader, BackupStore};
-#[doc(hidden)]
-pub use uploads::{Sum, Upload};
+#[cfg(feature = "grpc")]
+pub(crate) use store::{BackupReader, BackupStore};
+#[cfg(feature = "grpc")]
+pub(crate) use uploads::Sum;
 #[cfg(feature = "server")]
 pub(crate) use verify::{UnreadableState, verify_file_into};
 pub use verify::{Verified, verify, verify_file};

@@ -105,17 +105,8 @@ impl<S: StateMachine> Verified<S> {
     /// # Errors
     /// Those of [`check`](Self::check), or if the directory cannot be written.
     pub fn found(self, into: &Path, new: &NewCluster) -> Result<ReplicaId, RestoreError> {
-        self.found_for(into, new, &Job::at_rate(u64::MAX))
-    }
-
-    /// [`found`](Self::found) at the rate of a job. If that is cancelled, nothing is left behind.
-    ///
-    /// # Errors
-    /// Those of [`found`](Self::found).
-    #[doc(hidden)]
-    pub fn found_for(self, into: &Path, new: &NewCluster, job: &Job) -> Result<ReplicaId, RestoreError> {
         let place = self.check_place(into, new)?;
-        self.info.found(&mut ReplicaState::new(self.machine), &place, new, job)
+        self.info.found(&mut ReplicaState::new(self.machine), &place, new, &Job::at_rate(u64::MAX))
     }
 }
 

@@ -20,13 +20,13 @@ use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::node::untyped::machine::DynMachine;
 use crate::os::naming::sync_names;
-use crate::state_machine::{StateMachine, ignores_values};
+use crate::state_machine::ignores_values;
 
 pub(super) const SUFFIX: &str = ".snapshot";
 
 /// A directory of backups.
 #[derive(Clone, Debug)]
-pub struct BackupStore {
+pub(crate) struct BackupStore {
     dir: PathBuf,
     limits: BackupLimits,
     pub(super) uploads: Uploads,
@@ -38,7 +38,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If it cannot be created or read.
-    pub fn open(dir: impl Into<PathBuf>, limits: BackupLimits) -> Result<Self, BackupError> {
+    pub(crate) fn open(dir: impl Into<PathBuf>, limits: BackupLimits) -> Result<Self, BackupError> {
         let store = Self::unprepared(dir.into(), limits);
         store.prepare()?;
         Ok(store)
@@ -62,12 +62,12 @@ impl BackupStore {
     }
 
     /// The directory.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// The limits that it was opened with.
-    pub fn limits(&self) -> BackupLimits {
+    pub(crate) fn limits(&self) -> BackupLimits {
         self.limits
     }
 
@@ -75,7 +75,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub fn list(&self) -> Result<Listing, BackupError> {
+    pub(crate) fn list(&self) -> Result<Listing, BackupError> {
         let mut list = Listing::default();
         for id in self.ids()? {
             match self.open_file(&id) {
@@ -100,7 +100,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If there is none of this name, or it is damaged.
-    pub fn read(&self, id: &BackupId) -> Result<BackupReader, BackupError> {
+    pub(crate) fn read(&self, id: &BackupId) -> Result<BackupReader, BackupError> {
         let (mut file, head, size) = self.open_file(id)?;
         let path = self.path(id, SUFFIX);
         let (crc, sha256) = hash_file(&mut file).map_err(|error| self.fail(&path, error))?;
@@ -117,17 +117,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If there is none of this name, a check fails, or the job is cancelled.
-    pub fn verify<S: StateMachine>(
-        &self,
-        id: &BackupId,
-        job: &Job,
-        mut machine: S,
-    ) -> Result<Verified<S>, BackupError> {
-        Ok(self.verify_into(id, job, &mut machine)?.with(machine))
-    }
-
-    /// [`verify`](Self::verify) for any state machine.
-    pub(crate) fn verify_into(
+    pub(crate) fn verify(
         &self,
         id: &BackupId,
         job: &Job,
@@ -153,7 +143,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If there is none of this name, or on an error of the file system.
-    pub fn written(&self, id: &BackupId) -> Result<SystemTime, BackupError> {
+    pub(crate) fn written(&self, id: &BackupId) -> Result<SystemTime, BackupError> {
         let path = self.path(id, SUFFIX);
         let written = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
         written.map_err(|error| self.explain(id, &path, error))
@@ -163,7 +153,7 @@ impl BackupStore {
     ///
     /// # Errors
     /// If there is none of this name, or on an error of the file system.
-    pub fn delete(&self, id: &BackupId) -> Result<(), BackupError> {
+    pub(crate) fn delete(&self, id: &BackupId) -> Result<(), BackupError> {
         let path = self.path(id, SUFFIX);
         let kept = self.uploads.forget(id);
         // The file is not freed in steps, which would empty a bind mount of it.
@@ -187,7 +177,7 @@ impl BackupStore {
     }
 
     /// The upload of this name, if one is known.
-    pub fn upload(&self, id: &BackupId) -> Option<Upload> {
+    pub(crate) fn upload(&self, id: &BackupId) -> Option<Upload> {
         self.forget_old_uploads();
         self.uploads.get(id)
     }
@@ -199,7 +189,7 @@ impl BackupStore {
 
     /// Removes interrupted uploads older than [`BackupLimits::keep_uploads`], as every
     /// call about uploads does.
-    pub fn forget_old_uploads(&self) {
+    pub(crate) fn forget_old_uploads(&self) {
         self.uploads.forget_old(self.limits().keep_uploads);
     }
 
@@ -317,7 +307,7 @@ pub(crate) fn newest_of(dir: &Path, cluster: crate::types::ClusterId) -> io::Res
 
 /// A verified backup, open for reading.
 #[derive(Debug)]
-pub struct BackupReader {
+pub(crate) struct BackupReader {
     file: File,
     size: u64,
     sha256: [u8; 32],
@@ -326,17 +316,17 @@ pub struct BackupReader {
 
 impl BackupReader {
     /// Bytes of the whole file.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
     /// SHA-256 of the whole file.
-    pub fn sha256(&self) -> [u8; 32] {
+    pub(crate) fn sha256(&self) -> [u8; 32] {
         self.sha256
     }
 
     /// Returns what the backup contains.
-    pub fn info(&self) -> &BackupInfo {
+    pub(crate) fn info(&self) -> &BackupInfo {
         &self.info
     }
 
@@ -344,7 +334,7 @@ impl BackupReader {
     ///
     /// # Errors
     /// Those of the file system.
-    pub fn chunk(&mut self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn chunk(&mut self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         self.file.seek(SeekFrom::Start(offset))?;
         let left = self.size.saturating_sub(offset).min(len as u64);
         let mut chunk = Vec::with_capacity(left as usize);

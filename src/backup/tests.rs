@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
-use super::{BackupId, BackupInfo, BackupLimits, BackupStore, Job, Sum};
+use super::job::Job;
+use super::store::BackupStore;
+use super::uploads::Sum;
+use super::{BackupId, BackupInfo, BackupLimits};
 use crate::types::{ClusterId, LogId};
 
 pub(super) const LIMITS: BackupLimits = BackupLimits {

@@ -26,24 +26,24 @@ const FINISHED: usize = 16;
 
 /// Length and hash of an upload, announced by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sum {
+pub(crate) struct Sum {
     /// The length in bytes.
-    pub len: u64,
+    pub(crate) len: u64,
     /// The SHA-256 of the whole file.
-    pub sha256: [u8; 32],
+    pub(crate) sha256: [u8; 32],
 }
 
 /// The state of an upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upload {
+pub(crate) struct Upload {
     /// The announced length and hash.
-    pub sum: Sum,
+    pub(crate) sum: Sum,
     /// Bytes received: the offset at which to resume.
-    pub received: u64,
+    pub(crate) received: u64,
     /// Whether the upload is in progress.
-    pub under_way: bool,
+    pub(crate) under_way: bool,
     /// The backup, if the upload is complete.
-    pub finished: Option<Listed>,
+    pub(crate) finished: Option<Listed>,
 }
 
 /// The uploads of one directory.

@@ -26,7 +26,7 @@ use crate::node::untyped::machine;
 use crate::os::heap;
 use crate::os::naming::rename_new;
 use crate::os::removal::LargeFile;
-use crate::state_machine::{Frozen, StateMachine, with_second_pass};
+use crate::state_machine::{Frozen, with_second_pass};
 
 /// An incomplete file matters little to the next backup if the free room is this many times its size.
 const AMPLE_ROOM: u64 = 8;
@@ -42,7 +42,7 @@ impl BackupStore {
     /// # Errors
     /// If the name is taken, on an error of the disk or of `check`, if `check` runs short of memory, or if the job is
     /// cancelled. Nothing is left behind then.
-    pub fn create(
+    pub(crate) fn create(
         &self,
         id: &BackupId,
         state: Box<dyn Frozen>,
@@ -95,20 +95,7 @@ impl BackupStore {
     /// If the name is taken, on an error of the disk, if the file is not the announced one, or if `from` is
     /// wrong. Nothing of this call is left behind then. An interrupted upload
     /// ([`Cancelled`](BackupError::Cancelled)) is kept for a while.
-    pub fn receive<S: StateMachine>(
-        &self,
-        id: &BackupId,
-        (from, input): (u64, &mut dyn Read),
-        expected: Sum,
-        job: &Job,
-        mut machine: S,
-    ) -> Result<(Listed, Verified<S>), BackupError> {
-        let (listed, verified) = self.receive_into(id, (from, input), expected, job, &mut machine)?;
-        Ok((listed, verified.with(machine)))
-    }
-
-    /// [`receive`](Self::receive) for any state machine.
-    pub(crate) fn receive_into(
+    pub(crate) fn receive(
         &self,
         id: &BackupId,
         (from, input): (u64, &mut dyn Read),

@@ -81,7 +81,7 @@ impl EdgeBuilder {
         ));
         let path = format!("/{}/Propose", router_server::SERVICE_NAME);
         prepared.direct.add(Role::Writer, path, &router, |service, request| service.propose(request));
-        let router = RouterWithCodec::new(router, limits.max_message_bytes);
+        let router = RouterWithCodec::new(router, limits.max_message());
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
 
         Ok(prepared.start())
@@ -92,7 +92,7 @@ impl EdgeBuilder {
     fn add_conveyor(self, intake: &Arc<Intake<RouterStateMachine>>, to: &mut Prepared) -> Result<(), EdgeError> {
         let limits = self.options.limits;
         let services = super::Services::new(intake.node.clone())
-            .max_message_bytes(limits.max_message_bytes)
+            .max_message_bytes(limits.max_message())
             .max_watches(limits.max_watches)
             .pod_ordinals(self.operator_pods)
             .overload(&to.overload);

@@ -29,8 +29,8 @@ pub enum EdgeSecurity {
 /// Limits of the client edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EdgeLimits {
-    /// Largest request message, bytes. Default 4 MiB, which stands for 17 MiB at a node with large commands.
-    pub max_message_bytes: usize,
+    /// Largest request message, bytes. The default is 4 MiB, or 17 MiB at a node with large commands.
+    pub max_message_bytes: Option<usize>,
     /// Concurrent connections. Default 10,000; fewer if the process may not open enough files.
     pub max_connections: usize,
     /// Concurrent calls on one connection. Default 1,024.
@@ -41,10 +41,17 @@ pub struct EdgeLimits {
     pub max_watches: usize,
 }
 
+impl EdgeLimits {
+    /// The limit of a request. A node with large commands has set its own default by then.
+    pub(crate) fn max_message(&self) -> usize {
+        self.max_message_bytes.unwrap_or(4 << 20)
+    }
+}
+
 impl Default for EdgeLimits {
     fn default() -> Self {
         Self {
-            max_message_bytes: 4 << 20,
+            max_message_bytes: None,
             max_connections: 10_000,
             max_streams: 1024,
             max_propose_streams: 4096,

@@ -190,7 +190,7 @@ impl Prepared {
             go_away: Arc::clone(&self.edge.go_away),
             overload: Arc::clone(&self.overload),
             is_for_operators: port.is_for_operators,
-            direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
+            direct: DirectCalls::new(direct, &metrics, self.limits.max_message()),
             routed: RoutedCalls::new(routes, metrics, &self.overload, Arc::clone(&self.budget), self.kinds.clone()),
         });
 
@@ -494,8 +494,8 @@ impl EdgeBuilder {
         prepared.routes = prepared.routes.add_service(streams);
 
         let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
-        let commands = accepting!(commands, prepared.limits.max_message_bytes);
-        let machine = accepting!(MachineServer::from_arc(machine), prepared.limits.max_message_bytes);
+        let commands = accepting!(commands, prepared.limits.max_message());
+        let machine = accepting!(MachineServer::from_arc(machine), prepared.limits.max_message());
         prepared.routes = prepared.routes.add_service(machine).add_service(commands);
 
         Ok(prepared.start())
@@ -517,8 +517,8 @@ impl EdgeBuilder {
 
         let mut limits = self.options.limits;
         let has_large_commands = node.max_command_bytes() > MAX_COMMAND;
-        if has_large_commands && limits.max_message_bytes == EdgeLimits::default().max_message_bytes {
-            limits.max_message_bytes = MAX_LARGE_MESSAGE;
+        if has_large_commands {
+            limits.max_message_bytes.get_or_insert(MAX_LARGE_MESSAGE);
         }
 
         let roles = Roles::new(self.options.roles.clone()).with_names_of(&self.company_roles);
@@ -529,7 +529,7 @@ impl EdgeBuilder {
         let backup = |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
         let backup = self.options.backup.clone().map(backup);
         if let Some(server) = backup.clone().map(BackupServer::new) {
-            routes = routes.add_service(accepting!(server, limits.max_message_bytes));
+            routes = routes.add_service(accepting!(server, limits.max_message()));
         } else {
             routes = tonic_errors::refuse_backups(routes);
         }
@@ -540,8 +540,8 @@ impl EdgeBuilder {
             questions: node.budgets_in_use().semaphore("questions to all members", MAX_QUESTIONS),
         });
         let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
-        routes = routes.add_service(accepting!(upgrade, limits.max_message_bytes));
-        let cluster = accepting!(ClusterServer::from_arc(cluster), limits.max_message_bytes);
+        routes = routes.add_service(accepting!(upgrade, limits.max_message()));
+        let cluster = accepting!(ClusterServer::from_arc(cluster), limits.max_message());
 
         let names = self.health_names();
         let closing = watch::Sender::new(false);
@@ -569,7 +569,7 @@ impl EdgeBuilder {
             callers: Arc::clone(callers),
             budget: RequestBudget::new(
                 self.request_budget_bytes,
-                limits.max_message_bytes,
+                limits.max_message(),
                 has_large_commands,
                 node.budgets_in_use(),
             ),
@@ -588,7 +588,7 @@ impl EdgeBuilder {
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
                 session_ids: None,
             },
-            routes: routes.add_service(cluster).add_service(accepting!(health, limits.max_message_bytes)),
+            routes: routes.add_service(cluster).add_service(accepting!(health, limits.max_message())),
             roles,
             backup,
         })
@@ -686,7 +686,7 @@ fn reflect(others: Reflection<'static>, roles: &Roles, limits: EdgeLimits) -> Re
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
         .map_err(|error| EdgeError::Reflection(error.to_string()))?;
-    let service = accepting!(service, limits.max_message_bytes);
+    let service = accepting!(service, limits.max_message());
     let service = InterceptedService::new(service, require(roles, Role::Reader));
     let v1alpha = tower::util::MapRequest::new(service.clone(), from_v1alpha);
     let path = route_of("grpc.reflection.v1alpha.ServerReflection");

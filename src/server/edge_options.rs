@@ -117,7 +117,7 @@ fn limits(config: &Config) -> Result<EdgeLimits, Failure> {
     let more = &config.limits;
     let calls = more.max_calls_per_connection;
     for (key, value) in [
-        ("[edge] max_message_bytes", edge.max_message_bytes),
+        ("[edge] max_message_bytes", edge.max_message_bytes.unwrap_or(1)),
         ("[edge] request_budget_bytes", edge.request_budget_bytes),
         ("[edge] max_connections", edge.max_connections),
         ("[limits] max_calls_per_connection", calls as usize),

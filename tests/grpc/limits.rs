@@ -305,7 +305,7 @@ async fn a_call_that_is_already_cancelled_is_not_started() {
 /// A compressed request goes to tonic, and a plain one takes the fast path.
 #[tokio::test]
 async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
-    let one = One::start_with(|options| options.limits.max_message_bytes = 1000).await;
+    let one = One::start_with(|options| options.limits.max_message_bytes = Some(1000)).await;
     let propose = async |role, is_compressed, command: RouterCommand| {
         let mut router = one.router(role).await;
         if is_compressed {

@@ -17,7 +17,7 @@ use crate::support::{One, sidecar};
 
 #[tokio::test]
 async fn compressed_requests_are_served_within_the_limit_on_their_size() {
-    let one = One::start_with(|options| options.limits.max_message_bytes = 64 << 10).await;
+    let one = One::start_with(|options| options.limits.max_message_bytes = Some(64 << 10)).await;
     let channel = one.channel(ClientRole::Writer).await;
     for encoding in [CompressionEncoding::Gzip, CompressionEncoding::Deflate] {
         let mut router = RouterClient::new(channel.clone()).send_compressed(encoding);

@@ -90,7 +90,7 @@ async fn a_concurrent_restore_is_refused_without_effect_on_the_first() {
     edge.shutdown().await;
     node.shutdown().await;
     assert!(restored_directory(&data_dir).is_dir());
-    let taken_up = install_restored(&data_dir, RouterStateMachine::new()).expect("whole");
+    let taken_up = install_restored(&data_dir).expect("whole");
     assert!(taken_up && made.commit_index > 0);
     old.stop().await;
 }
@@ -143,11 +143,11 @@ async fn a_restore_interrupted_by_a_crash_is_discarded_at_the_next_start() {
     fs::create_dir(&begun).expect("made");
     fs::write(begun.join("snap-writing.partial"), "half").expect("written");
     // A second node started there by mistake must not harm the first.
-    let nothing = install_restored(&data_dir, RouterStateMachine::new()).expect("nothing waits");
+    let nothing = install_restored(&data_dir).expect("nothing waits");
     assert!(!nothing && begun.exists());
     edge.shutdown().await;
     node.shutdown().await;
-    let nothing = install_restored(&data_dir, RouterStateMachine::new()).expect("nothing waits");
+    let nothing = install_restored(&data_dir).expect("nothing waits");
     assert!(!nothing && !begun.exists());
 }
 

@@ -296,7 +296,7 @@ async fn plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
 
 #[tokio::test]
 async fn a_message_over_the_limit_is_refused_before_it_is_read() {
-    let small = |options: &mut EdgeOptions| options.limits.max_message_bytes = 64 << 10;
+    let small = |options: &mut EdgeOptions| options.limits.max_message_bytes = Some(64 << 10);
     let one = One::start_with(small).await;
     let mut router = one.router(ClientRole::Writer).await;
     let config = |bytes: usize| RouterCommand::CreatePipeline {

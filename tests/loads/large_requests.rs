@@ -62,7 +62,7 @@ async fn cluster(has_setting: bool) -> TestCluster<Machine> {
 
 async fn serve(node: RaftNode<Machine>, max_message: Option<usize>) -> (Edge, String) {
     let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
-    options.limits.max_message_bytes = max_message.unwrap_or(options.limits.max_message_bytes);
+    options.limits.max_message_bytes = max_message;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let edge = EdgeBuilder::new(options).serve_watches().request_budget_bytes(28 << 20);
     let edge = edge.serve_machine(node, listener, || Ok(Machine::default()), |_, _| Ok(Vec::new()));
@@ -146,7 +146,7 @@ async fn the_shell_leaves_the_limit_to_the_node_and_goes_on_after_a_refusal() {
 #[tokio::test]
 async fn only_the_default_size_limit_rises_and_only_with_large_commands() {
     let _guard = real_time_guard();
-    for (has_setting, limit, named) in [(true, Some(5_000_000), "5000000"), (false, None, "4194304")] {
+    for (has_setting, limit, named) in [(true, Some(4 << 20), "4194304"), (false, None, "4194304")] {
         let cluster = cluster(has_setting).await;
         let (_edge, endpoint) = serve(cluster.leader().await, limit).await;
         let client = client([endpoint], TIMEOUT);

@@ -291,7 +291,7 @@ async fn a_restore_in_the_place_of_a_blank_log_replaces_only_an_empty_store() {
             SavedState { machine, cluster: Default::default(), last: LogId::new(1, 1), time_us: 0, feature_level: 1 };
         let new = NewCluster::new(places.certs.ca.cluster(), 1);
         saved.found(dir.with_added_extension("restored"), &new).expect("founded");
-        assert!(install_restored(&dir, filled(&places.dir(3), "scratch")).expect("taken up"));
+        assert!(install_restored(&dir).expect("taken up"));
 
         if has_data {
             for _ in 0..2 {

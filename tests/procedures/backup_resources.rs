@@ -1,12 +1,12 @@
 //! Backups that share a disk with the log, and backups that lack disk space or memory.
 #![cfg(target_os = "linux")]
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use conveyor_raft::backup::{BackupInfo, BackupLimits, BackupStore, Compression, Job};
-use conveyor_raft::types::{ClusterId, LogId};
-use conveyor_raft::{RouterCommand, RouterStateMachine, StateMachine};
+use conveyor_raft::RouterCommand;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 
@@ -45,22 +45,13 @@ async fn grow(caller: &mut Caller, mib: u32) {
 
 /// Leaves automatic backups in `dir`, as the cluster did that this one was restored from.
 fn leave_foreign_backups(dir: &Path) {
-    let store = BackupStore::open(dir, BackupLimits::default()).expect("a store");
-    let machine = RouterStateMachine::new();
-    let info = BackupInfo {
-        cluster: ClusterId([7; 16]),
-        applied: LogId::new(1, 1),
-        time_us: 1,
-        digest: machine.digest(),
-        sidecars: 0,
-        groups: 0,
-        feature_level: 1,
-    };
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/v0_2_0/cluster.tar.gz");
+    let backup = Command::new("tar").args(["-xzOf", archive, "./backups/gzip.snapshot"]).output().expect("tar");
+    assert!(backup.status.success(), "{}", stderr(&backup));
+
+    DirBuilder::new().mode(0o700).create(dir).expect("a directory");
     for name in FOREIGN {
-        let (id, job) = (name.parse().expect("a name"), Job::at_rate(MIB));
-        let check = |_: &mut dyn std::io::Read| Ok(info.clone());
-        let made = store.create(&id, machine.freeze(), Compression::None, &job, check);
-        made.expect("made");
+        fs::write(dir.join(format!("{name}.snapshot")), &backup.stdout).expect("written");
     }
 }
 

@@ -46,9 +46,9 @@ fn sent(store: &BackupStore, name: &str, (from, piece): (usize, &[u8]), whole: &
     let mut all = piece;
     let mut breaking = Breaking(piece, 1);
     let input: &mut dyn Read = if from + piece.len() < whole.len() { &mut breaking } else { &mut all };
-    let (job, machine) = (job(), RouterStateMachine::new());
-    let taken = store.receive(&id(name), (from as u64, input), sum(whole), &job, machine);
-    taken.map(|(_, verified)| verified.machine.digest())
+    let (job, mut machine) = (job(), RouterStateMachine::new());
+    let taken = store.receive(&id(name), (from as u64, input), sum(whole), &job, &mut machine);
+    taken.map(|_| machine.digest())
 }
 
 fn breaks_off(store: &BackupStore, name: &str, to: usize, whole: &[u8]) {
@@ -89,7 +89,7 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
     let job = job();
 
     /// The caller goes away with the last byte.
-    struct Leaving<'a>(&'a [u8], Option<super::super::CancelOnDrop>);
+    struct Leaving<'a>(&'a [u8], Option<super::super::job::CancelOnDrop>);
     impl Read for Leaving<'_> {
         fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
             let got = self.0.read(out)?;
@@ -101,8 +101,8 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
     }
 
     let mut leaving = Leaving(&whole, Some(job.cancel_on_drop()));
-    let machine = RouterStateMachine::new();
-    let ended = store.receive(&id("a"), (0, &mut leaving), sum(&whole), &job, machine);
+    let mut machine = RouterStateMachine::new();
+    let ended = store.receive(&id("a"), (0, &mut leaving), sum(&whole), &job, &mut machine);
     assert_matches!(ended, Err(BackupError::Cancelled(_)));
 
     let known = store.upload(&id("a")).expect("kept");
@@ -227,8 +227,8 @@ fn one_at_a_time_under_one_name() {
     }
 
     let mut input = Looking(&store, &whole, &whole);
-    let (job, machine) = (job(), RouterStateMachine::new());
-    let taken = store.receive(&id("a"), (0, &mut input), sum(&whole), &job, machine);
+    let (job, mut machine) = (job(), RouterStateMachine::new());
+    let taken = store.receive(&id("a"), (0, &mut input), sum(&whole), &job, &mut machine);
     assert!(taken.is_ok(), "{taken:?}");
     assert_eq!(names(dir.path()), ["a.snapshot"]);
 

@@ -86,8 +86,8 @@ fn create(store: &BackupStore, state: &[u8], how: Compression) -> Result<Listed,
     store.create(&id("made"), Box::new(Raw(state.to_vec())), how, &job(), |_| Ok(info.clone()))
 }
 
-fn upload(store: &BackupStore, file: &[u8], machine: Checksum) -> Result<Listed, BackupError> {
-    store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), machine).map(|(listed, _)| listed)
+fn upload(store: &BackupStore, file: &[u8], mut machine: Checksum) -> Result<Listed, BackupError> {
+    store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), &mut machine).map(|(listed, _)| listed)
 }
 
 /// Each reader also compares the digest of the state with that in the head.
@@ -95,7 +95,7 @@ fn assert_readers_take(store: &BackupStore, made: &Listed, case: &str) {
     let path = store.path(&made.id, SUFFIX);
     let offline = verify_file(&path, Checksum::default(), store.limits());
     assert_eq!(offline.expect(case).info, made.info, "{case}");
-    let stored = store.verify(&made.id, &job(), Checksum::default());
+    let stored = store.verify(&made.id, &job(), &mut Checksum::default());
     assert_eq!(stored.expect(case).info, made.info, "{case}");
     let sent = upload(store, &fs::read(path).expect("a file"), Checksum::default());
     assert_eq!(sent.expect(case).info, made.info, "{case}");

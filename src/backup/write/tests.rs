@@ -4,7 +4,7 @@ use super::super::compression;
 use super::super::tests::{LIMITS, files, id, info, job, sum};
 use super::*;
 use crate::router::{RouterCommand, RouterStateMachine};
-use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::random::Random;
 
 fn store() -> (tempfile::TempDir, BackupStore) {
@@ -38,7 +38,7 @@ fn bytes(store: &BackupStore, name: &str) -> Vec<u8> {
 
 fn sent(store: &BackupStore, name: &str, bytes: &[u8]) -> Result<Listed, BackupError> {
     let input = &mut &*bytes;
-    let taken = store.receive(&id(name), (0, input), sum(bytes), &job(), RouterStateMachine::new());
+    let taken = store.receive(&id(name), (0, input), sum(bytes), &job(), &mut RouterStateMachine::new());
     taken.map(|(listed, _)| listed)
 }
 
@@ -51,8 +51,9 @@ fn every_compression_is_read_back() {
         let name = how.to_string();
         let listed = made(&store, &name, &state, how);
         assert_eq!(listed.compression, how);
-        let again = store.verify(&id(&name), &job(), RouterStateMachine::new());
-        assert_eq!(again.expect("whole").machine.digest(), state.digest());
+        let mut again = RouterStateMachine::new();
+        store.verify(&id(&name), &job(), &mut again).expect("whole");
+        assert_eq!(again.digest(), state.digest());
         assert_eq!(listed.size, bytes(&store, &name).len() as u64);
         sizes.push(listed.size);
     }
@@ -66,7 +67,7 @@ fn a_state_that_shrinks_too_much_stays_as_it_is() {
     let state = machine(16 << 20, false);
     let listed = made(&store, "a", &state, Compression::Zstd);
     assert_eq!(listed.compression, Compression::None);
-    assert!(store.verify(&id("a"), &job(), RouterStateMachine::new()).is_ok());
+    assert!(store.verify(&id("a"), &job(), &mut RouterStateMachine::new()).is_ok());
     assert_eq!(files(&store).len(), 1);
 }
 
@@ -155,7 +156,7 @@ fn a_newer_cluster_s_state_is_refused() {
     let info = BackupInfo { feature_level: 999, ..info(9, state.digest()) };
     let how = Compression::None;
     store.create(&id("a"), state.freeze(), how, &job(), |_| Ok(info.clone())).expect("made");
-    let refused = store.verify(&id("a"), &job(), RouterStateMachine::new());
+    let refused = store.verify(&id("a"), &job(), &mut RouterStateMachine::new());
     let why = refused.expect_err("refused").to_string();
     assert!(why.contains("feature level 999"), "{why}");
 }
@@ -190,8 +191,9 @@ fn a_state_that_borrows_strings_is_checked_and_verified() {
         restored.map(|()| info(9, scratch.digest()))
     };
     store.create(&id("a"), state.freeze(), Compression::None, &job(), check).expect("made");
-    let verified = store.verify(&id("a"), &job(), empty());
-    assert_eq!(verified.expect("verified").machine.view().name, "ann");
+    let mut again = empty();
+    store.verify(&id("a"), &job(), &mut again).expect("verified");
+    assert_eq!(again.view().name, "ann");
     let verified = crate::backup::verify_file(&store.path(&id("a"), SUFFIX), empty(), LIMITS);
     assert_eq!(verified.expect("verified").machine.view().name, "ann");
 }
@@ -284,8 +286,8 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
             let mut fails = Fails { kind, other, dir };
 
             let failed = if is_upload {
-                let machine = RouterStateMachine::new();
-                let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), machine);
+                let mut machine = RouterStateMachine::new();
+                let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), &mut machine);
                 taken.map(|(listed, _)| listed)
             } else {
                 let check = |_: &mut dyn Read| Err(std::io::Error::other("never asked"));

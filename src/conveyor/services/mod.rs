@@ -80,7 +80,7 @@ impl Services {
         Self {
             node,
             planner: leader::Options { assign_partitions: true, lost_after: Duration::from_secs(30) },
-            max_message_bytes: limits.max_message_bytes,
+            max_message_bytes: limits.max_message(),
             max_watches: limits.max_watches,
             pod_ordinals: false,
             overload: None,

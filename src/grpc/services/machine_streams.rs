@@ -54,7 +54,7 @@ impl MachineStreams {
             watches: Watches::new(&machine.node, limits, closing.clone()),
             streams: CallStreams::new(machine.node.clone(), limits, closing, overload),
             machine,
-            max_message: limits.max_message_bytes,
+            max_message: limits.max_message(),
             propose_metrics: MethodEntry::of_path(labels, PROPOSE),
             submit_metrics: MethodEntry::of_path(labels, SUBMIT),
             read_metrics: MethodEntry::of_path(labels, READ),

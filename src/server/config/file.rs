@@ -208,11 +208,17 @@ pub(crate) struct Edge {
     /// A unix socket beside `listen`, whose clients are operators.
     pub(crate) operator_socket: Option<PathBuf>,
     pub(crate) roles: BTreeMap<String, String>,
-    pub(crate) max_message_bytes: usize,
+    #[serde(serialize_with = "show_message_limit")]
+    pub(crate) max_message_bytes: Option<usize>,
     pub(crate) request_budget_bytes: usize,
     pub(crate) max_connections: usize,
     /// Clients are asked to connect again before their connection is this old.
     pub(crate) max_connection_age_s: Option<u64>,
+}
+
+/// Shows the usual default in place of an unset limit.
+fn show_message_limit<S: serde::Serializer>(set: &Option<usize>, out: S) -> Result<S::Ok, S::Error> {
+    EdgeLimits { max_message_bytes: *set, ..EdgeLimits::default() }.max_message().serialize(out)
 }
 
 /// Whether clients connect without TLS.

@@ -65,7 +65,7 @@ fn durations_and_sizes_may_have_units() {
     assert_eq!(config.backup.every_s, Some(6 * 3600));
     assert_eq!(config.backup.bytes_per_second, 8 << 20);
     assert_eq!(config.raft.election_timeout_max_ms, 2000);
-    assert_eq!(config.edge.max_message_bytes, 8 << 20);
+    assert_eq!(config.edge.max_message_bytes, Some(8 << 20));
 
     let name = "CONVEYOR_RAFT__BACKUP__EVERY_S";
     let error = from(&file, &[(name, "500ms")], vec![]).expect_err("refused");

@@ -134,7 +134,7 @@ async fn commands_are_applied_once_where_streams_are_refused_or_requests_are_sma
         let node = cluster.leader().await;
         let served = Served::start(node.clone(), |options| {
             options.limits.max_propose_streams = streams;
-            options.limits.max_message_bytes = message_bytes;
+            options.limits.max_message_bytes = Some(message_bytes);
         });
         let served = served.await;
         let client = client([served.endpoint()], TIMEOUT);

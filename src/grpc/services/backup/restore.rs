@@ -38,7 +38,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 Some(_) => job.clone(),
                 None => disk.sparing_the_reserve(job, 0),
             };
-            let verified = disk.store.verify_into(&id, &check, &mut state.machine).map_err(|error| explain(&error))?;
+            let verified = disk.store.verify(&id, &check, &mut state.machine).map_err(|error| explain(&error))?;
 
             let mut answer = response_with_counts(&id, &verified, &state.machine);
             if let Some(target) = target {

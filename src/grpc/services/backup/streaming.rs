@@ -162,7 +162,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let job = disk.sparing_the_reserve(&job, from);
             let mut arriving = Arriving::new(&id, from, chunks);
             let machine = &mut replica.state().machine;
-            let taken = disk.store.receive_into(&id, (from, &mut arriving), expected, &job, machine);
+            let taken = disk.store.receive(&id, (from, &mut arriving), expected, &job, machine);
             // A temporary store takes room, which a report of a full disk must not count.
             drop(replica);
             // The permit is held until the check has ended, also if the caller is gone.

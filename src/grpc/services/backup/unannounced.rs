@@ -76,7 +76,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             }
 
             let sum = Sum { len, sha256 };
-            let taken = store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
+            let taken = store.receive(&id, (0, &mut file), sum, job, &mut replica.state().machine);
             drop(file);
             match taken {
                 Ok((listed, _)) => Ok(listed),
