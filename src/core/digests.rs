@@ -161,8 +161,8 @@ impl RaftCore {
             .iter()
             .map(|(_, digest)| *digest)
             .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
-        let conflicts =
-            |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, self.settings.digest_tag));
+        let tag = self.settings.digest_tag;
+        let conflicts = |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, tag));
         let differ = known.iter().any(|&(_, digest)| conflicts(digest) && self.is_binding(index, digest));
 
         match right {

@@ -469,13 +469,7 @@ impl Dialer {
     fn connect_from(&self, endpoint: &Endpoint, address: SocketAddr) -> Result<Connecting, Reason> {
         let shared = &self.shared;
         let client = lock(&shared.current).credentials.client();
-        // Of both ends' idle timeouts the shorter one applies, and the peer's follows from its heartbeats. An
-        // earlier release sends no keep-alives on connections that it has accepted.
-        let mut tuning = shared.tuning;
-        if let Some(theirs) = *lock(&self.peer.heartbeat_ms) {
-            tuning.heartbeat_ms = tuning.heartbeat_ms.min(theirs.into());
-        }
-
+        let tuning = shared.tuning;
         let mut transport = transport_config(Side::Dial(self.class), tuning);
         // Heartbeats and votes are small.
         if tuning.mtu == Mtu::Route
@@ -563,7 +557,6 @@ impl Dialer {
         }
 
         shared.warn_of_differences(&hello);
-        *lock(&self.peer.heartbeat_ms) = Some(hello.heartbeat_ms);
         let peer = Arc::clone(&self.peer);
         let generation = attempt.generation;
         let link = Link::new(peer, connection, generation, &hello, true, epoch);

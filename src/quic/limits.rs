@@ -214,7 +214,7 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
             }
         }
         Side::Accept => {
-            // Due only if the dialer's is late, as when it dialled before it knew of this node's shorter timeout.
+            // Due only if the dialer's is late, as when this node has the shorter timeout.
             config.keep_alive_interval(Some(tuning.idle_timeout / 3));
             let window = SMALL_CONNECTION_WINDOW;
             (1, DATA_STREAM_WINDOW, window, window)

@@ -41,8 +41,6 @@ pub(super) struct Peer {
     pub(super) contested: Mutex<Option<(Incarnation, Instant)>>,
     /// The last control connection to the peer was refused because another directory with this node's ID is connected.
     pub(super) is_id_in_use: AtomicBool,
-    /// The heartbeat interval in the last hello with which the peer answered.
-    pub(super) heartbeat_ms: Mutex<Option<u32>>,
     /// A snapshot is being sent, which needs the bulk connection.
     pub(super) bulk: AtomicBool,
     /// Proposals forwarded to the peer.
@@ -66,7 +64,6 @@ impl Peer {
             last_address: Mutex::default(),
             contested: Mutex::default(),
             is_id_in_use: AtomicBool::new(false),
-            heartbeat_ms: Mutex::default(),
             bulk: AtomicBool::new(false),
             forwards: Forwards::default(),
             counters: PeerCounters::default(),

@@ -285,10 +285,9 @@ pub struct OnDisk<D: DiskStateMachine> {
     last: Option<Arc<D::View>>,
     /// A view of the present state, while a reader holds it. It may keep the store from being opened again.
     held: Mutex<Weak<D::View>>,
-    /// The wrappers keep the auto traits that this type was released with.
-    reopen: Option<AssertUnwindSafe<Reopen<D>>>,
+    reopen: Option<Reopen<D>>,
     /// Set once readers may open the closed store again.
-    is_last: Option<AssertUnwindSafe<IsLast>>,
+    is_last: Option<IsLast>,
     digest: u128,
     /// Last, so that it is removed after the store is closed.
     _scratch: Option<ScratchDir>,
@@ -333,8 +332,7 @@ impl<D: DiskStateMachine> OnDisk<D> {
     /// Lets readers open the store again after it is [released](StoreControl::release).
     #[cfg(feature = "server")]
     pub(crate) fn reopened_by(self, reopen: Reopen<D>) -> Self {
-        let reopen = Some(AssertUnwindSafe(reopen));
-        Self { reopen, ..self }
+        Self { reopen: Some(reopen), ..self }
     }
 
     fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
@@ -364,8 +362,8 @@ impl<D: DiskStateMachine> OnDisk<D> {
             return Err("it is closed".into());
         };
         // A tuple drops its fields in order, so the lock outlasts the store.
-        let opened = reopen.0().map_err(|why| format!("it is closed: {why}"))?;
-        if !is_last.0(opened.0.records()?) {
+        let opened = reopen().map_err(|why| format!("it is closed: {why}"))?;
+        if !is_last(opened.0.records()?) {
             return Err("it is closed, and no longer has the last state of this node".into());
         }
         opened.0.view().map(Arc::new)
@@ -492,7 +490,7 @@ impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
 
     fn release(&mut self, is_last: Option<IsLast>) {
         self.last = None;
-        self.is_last = is_last.map(AssertUnwindSafe);
+        self.is_last = is_last;
     }
 }
 
