@@ -195,8 +195,8 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// `ServerBuilder` or `EdgeBuilder`.
     ///
     /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is
-    /// lost. The deadline of [`ClientOptions`] does not apply. If one command changes a
-    /// record several times, only the last change arrives.
+    /// lost. The deadline of [`ClientOptions`] does not apply. If one command changes a record several times, only the
+    /// last change arrives.
     ///
     /// The first state has every command that was acknowledged before, as a linearizable read has.
     ///
@@ -211,7 +211,8 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// use conveyor_raft::client::{MachineNews, TypedClient};
     /// use conveyor_raft::{WatchOptions, state_machine::decode_value};
     ///
-    /// # async fn run<S: conveyor_raft::StateMachine>(client: TypedClient<S>) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use conveyor_raft::StateMachine;
+    /// # async fn run<S: StateMachine>(client: TypedClient<S>) -> Result<(), Box<dyn std::error::Error>> {
     /// let prefixes = vec!["/stock/".into()];
     /// let mut watcher = client.watch(WatchOptions { prefixes, ..Default::default() });
     /// loop {
