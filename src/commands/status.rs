@@ -182,6 +182,11 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
         0 => say!("  snapshot    none"),
         index => say!("  snapshot    {index}"),
     }
+    match (status.reach_index, status.reach_time_ms) {
+        (0, _) => {}
+        (index, 0) => say!("  history     back to entry {index}"),
+        (index, ms) => say!("  history     back to entry {index}, at {}", output::time(ms)),
+    }
     say!("  durable     {}", status.durable_index);
     say!("  committed   {}", status.commit_index);
     say!("  applied     {}", status.applied_index);

@@ -12,15 +12,16 @@ use crate::commands::msgpack;
 use crate::commands::output::{self, FormatArgs, count, note, say};
 use crate::core::{Configuration, Versions};
 use crate::node::decode_command;
+use crate::node::recover::LogPoint;
 use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::server::failure::Failure;
-use crate::server::units::Unit;
-use crate::snapshot::{self, VerifyError};
+use crate::server::units::{Unit, log_point};
+use crate::snapshot::{self, Past, VerifyError};
 use crate::types::LogId;
 use crate::wal::{
-    BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium, MetaItem, OpenError,
-    RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
+    BatchItem, DirReader, EntryItem, HISTORY_DIR, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium, MetaItem,
+    OpenError, RepairPlan, SegmentItem, StopItem, Verified, inspect, plan_repair, repair, verify,
 };
 
 /// Characters of a command in a line of text.
@@ -43,7 +44,7 @@ enum WalCommand {
     Repair(WalRepairArgs),
 }
 
-/// Print the contents of the log files, as far as they can be read.
+/// Print the contents of the log files and of their history, as far as they can be read.
 ///
 /// Prints term, vote and log start (never the directory's secrets), HINT, each segment header, and each batch with
 /// its entries. Commands are shown as `propose` takes them; long ones in full with -o json only. For an encoding that
@@ -57,13 +58,13 @@ struct WalDumpArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
 
-    /// First index to show
-    #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
-    from: u64,
+    /// First index to show, or a time such as 2027-01-09T14:30:00Z
+    #[arg(long, value_name = "INDEX|TIME", value_parser = log_point)]
+    from: Option<LogPoint>,
 
-    /// Last index to show
-    #[arg(long, value_name = "INDEX", default_value_t = u64::MAX, hide_default_value = true)]
-    to: u64,
+    /// Last index or time to show
+    #[arg(long, value_name = "INDEX|TIME", value_parser = log_point)]
+    to: Option<LogPoint>,
 
     /// Show the first bytes of each payload in this form
     #[arg(long, value_name = "FORM")]
@@ -143,18 +144,41 @@ pub(crate) fn run(args: WalArgs, knows_router: bool) -> Result<(), Failure> {
 }
 
 fn dump(args: &WalDumpArgs, knows_router: bool) -> Result<(), Failure> {
-    let files = DirReader::open(&args.dir)?;
+    let history = Past::read(&args.dir).map(|past| past.files_for(&past.bases)).unwrap_or_default();
+    let files = DirReader::open(&args.dir)?.with_history(history.clone());
     note_use(&files);
+
+    let range = |of: fn(LogPoint) -> Option<u64>| {
+        args.from.and_then(of).unwrap_or(0)..=args.to.and_then(of).unwrap_or(u64::MAX)
+    };
+    let indexes = range(|point| if let LogPoint::Index(index) = point { Some(index) } else { None });
+    let times = range(|point| if let LogPoint::Time(time_us) = point { Some(time_us) } else { None });
+
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-    let mut each = |item: Item<'_>| {
-        let line = if args.format.json() {
-            json_line(&item, args, knows_router)
-        } else {
-            text_line(&item, args, knows_router)
-        };
+    let mut print = |item: &Item<'_>| {
+        let line =
+            if args.format.json() { json_line(item, args, knows_router) } else { text_line(item, args, knows_router) };
         if output::written(writeln!(out, "{line}")) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    inspect(&files, args.from..=args.to, &mut each)?;
+
+    // Only its entries tell whether a batch lies within the times.
+    let mut waiting = None;
+    let mut each = |item: Item<'_>| match item {
+        Item::Segment(segment) if history.contains(&segment.file) => {
+            print(&Item::Segment(SegmentItem { file: format!("{HISTORY_DIR}/{}", segment.file), ..segment }))
+        }
+        Item::Batch(batch) if times != (0..=u64::MAX) => {
+            waiting = Some(batch);
+            ControlFlow::Continue(())
+        }
+        Item::Entry(entry) if !times.contains(&entry.time_us) => ControlFlow::Continue(()),
+        Item::Entry(entry) => {
+            waiting.take().map_or(ControlFlow::Continue(()), |batch| print(&Item::Batch(batch)))?;
+            print(&Item::Entry(entry))
+        }
+        other => print(&other),
+    };
+    inspect(&files, indexes, &mut each)?;
     output::written(out.flush());
     Ok(())
 }

@@ -23,6 +23,7 @@
 //! # }
 //! ```
 
+mod earlier;
 mod error;
 mod new_cluster;
 #[cfg(test)]
@@ -40,14 +41,17 @@ use super::apply::replica_error::{ApplyError, EntryError};
 use super::apply::replica_state::ReplicaState;
 use super::panics::panic_text;
 use super::start::restore::restore_snapshot;
+use super::start::restore_error::ReplicaRestoreError;
 use super::untyped::machine::DynMachine;
 use super::untyped::replica::DynReplica;
 use crate::core::{Configuration, MemberInfo, READ_LEVEL, Versions};
-use crate::snapshot::{SnapshotFolder, SnapshotHead};
+use crate::snapshot::{ChooseError, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Entry, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
 use crate::wal::{DirReader, Files, OfflineLog, Verified, VisitError};
+use earlier::{Earlier, last_index_by, unusable_history};
 
+pub(crate) use earlier::LogPoint;
 pub use error::RecoverError;
 pub use new_cluster::{NewCluster, SavedState, seed};
 #[cfg(feature = "backup")]
@@ -76,10 +80,13 @@ pub struct RecoveryPlan {
     pub snapshot: Option<LogId>,
     /// The highest index known to be committed; later entries may have been.
     pub committed: LogIndex,
-    /// The first and the last entry whose state the directory can give. The first is that of its snapshot or store.
+    /// The first and the last entry whose state the directory can give. The first is that of its store, or of the
+    /// oldest snapshot in its history.
     pub range: (LogIndex, LogIndex),
     /// The last entry of the old cluster that the new cluster's state reflects.
     pub last: LogId,
+    /// The log time of that entry, microseconds since the Unix epoch.
+    pub last_time_us: Micros,
     /// Digest of that state.
     pub digest: u128,
     /// The index of the newest configuration, and its members.
@@ -121,8 +128,6 @@ pub struct Survivor<S> {
 
 /// The part of a [`Survivor`] that is the same for every state machine.
 pub(crate) struct SurvivingDirectory {
-    /// Log time at the last entry.
-    time_us: Micros,
     /// The versions that were in force there, at which the new cluster begins.
     pub(crate) versions: Versions,
     pub(crate) plan: RecoveryPlan,
@@ -162,7 +167,7 @@ impl<S: StateMachine> Survivor<S> {
             return Err(RecoverError::State(why.to_owned()));
         }
         let make = || Ok(Box::new(ReplicaState::new(machine)));
-        let (directory, state) = SurvivingDirectory::read(dir, until, make)?;
+        let (directory, state) = SurvivingDirectory::read(dir, until.map(LogPoint::Index), make)?;
         Ok(Self { state, directory })
     }
 
@@ -182,54 +187,73 @@ impl SurvivingDirectory {
     /// returns a copy of the replica's store, since the rest of the log is applied to it.
     pub(crate) fn read<R: DynReplica + ?Sized>(
         dir: &Path,
-        until: Option<LogIndex>,
+        until: Option<LogPoint>,
         make: impl FnOnce() -> io::Result<Box<R>>,
     ) -> Result<(Self, Box<R>), RecoverError> {
         let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
         let lock = files.lock().map_err(RecoverError::of)?;
-        let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
+        let live = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
         let mut replica = make().map_err(RecoverError::io("making the state machine"))?;
         let state = replica.state();
+
+        // Only a recovery that needs the history reads more than its headers, so damage there stops no other.
+        let earlier = Earlier::find(dir, &live, until).filter(|_| !state.machine.info().on_disk);
+        let chosen = earlier.as_ref().and_then(|earlier| earlier.chosen.as_ref());
+        let longer = chosen.map(|(base, files)| OfflineLog::read_after(&**files, base.last));
+        let longer = longer.transpose().map_err(unusable_history)?;
+        let log = longer.as_ref().unwrap_or(&live);
 
         let place = files.place();
         let owner = (log.verified.cluster, log.genesis());
         let start = log.verified.start;
-        let folder = SnapshotFolder::new(&files);
+        let folder = SnapshotFolder::new(chosen.map_or(&files, |(_, files)| files));
         // Entries that a snapshot covers were committed: the newest one is used even if the log is shorter, or has
         // other entries there.
-        let restored = match resume_store(state, &log)? {
+        let fits = |last| chosen.is_none() || last == start;
+        let restored = match resume_store(state, log)? {
             Some(head) => Ok((None, head)),
-            None => restore_snapshot(state, owner, &place, |take| folder.pick(start, |_| true, take)),
+            None => restore_snapshot(state, owner, &place, |take| folder.pick(start, fits, take)),
         };
-        let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
+        let (stored, head) = restored.map_err(|why| match why {
+            ReplicaRestoreError::Snapshots(ChooseError::NoneUsable { troubles, .. }) if chosen.is_some() => {
+                unusable_history(troubles.last().map_or("", String::as_str))
+            }
+            why => RecoverError::State(why.to_string()),
+        })?;
 
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
         let end = if goes_on { log.verified.last.index } else { head.last.index };
         // Only the newest configuration has all skips. Its versions may be those of an upgrade that is being undone.
-        let newest = configuration_at(&log, &head, end)?;
+        let newest = configuration_at(log, &head, end)?;
         let (index, newest) = newest.ok_or(RecoverError::Blank { directory: place })?;
 
-        let range = (head.last.index.max(1), end);
-        let until = until.unwrap_or(end);
-        let in_force = configuration_at(&log, &head, until)?.filter(|_| (range.0..=end).contains(&until));
+        let (oldest, covered) = earlier.as_ref().map_or((head.last.index, 0), |earlier| earlier.range);
+        let range = (oldest.min(head.last.index).max(1), end);
+        let until = match until {
+            None => end,
+            Some(LogPoint::Index(index)) => index,
+            Some(LogPoint::Time(time_us)) => last_index_by(log, &head, time_us, range)?,
+        };
+        let in_force = configuration_at(log, &head, until)?.filter(|_| (range.0..=end).contains(&until));
         let versions = in_force.ok_or(RecoverError::OutOfRange { index: until, range })?.1.versions();
         let supported = state.machine.info().check_versions(versions, READ_LEVEL);
         supported.map_err(|why| RecoverError::State(why.to_string()))?;
 
-        let mut plan = plan(dir, &log.verified, (index, newest.members().cloned().collect()));
+        let mut plan = plan(dir, &live.verified, (index, newest.members().cloned().collect()));
         let mut at = (head.last, head.time_us);
         if goes_on {
-            let replayed = replay(&log, &mut *replica, &newest.skipped, &mut at, until);
+            let replayed = replay(log, &mut *replica, &newest.skipped, &mut at, until);
             plan.undone_commands = replayed.map_err(|why| replay_failure(&why, at.0.index, range.0))?;
         }
 
         plan.snapshot = stored.map(|stored| stored.last);
-        plan.committed = plan.committed.max(head.last.index).min(end);
+        plan.committed = plan.committed.max(head.last.index).max(covered).min(end);
         plan.range = range;
         plan.last = at.0;
+        plan.last_time_us = at.1;
         plan.digest = replica.state().digest();
         plan.skipped = newest.skipped.into_iter().filter(|skipped| *skipped <= until).collect();
-        Ok((Self { time_us: at.1, versions, plan, _lock: lock }, replica))
+        Ok((Self { versions, plan, _lock: lock }, replica))
     }
 
     /// This replica in its newest configuration.
@@ -344,6 +368,7 @@ fn plan(dir: &Path, log: &Verified, members: (LogIndex, Vec<MemberInfo>)) -> Rec
         committed: log.commit,
         range: (0, 0),
         last: log.last,
+        last_time_us: 0,
         digest: 0,
         members,
         skipped: Vec::new(),

@@ -99,6 +99,9 @@ pub struct NodeStatus {
     pub feature_level: u32,
     /// The last entry that the newest snapshot on this node covers.
     pub snapshot: Option<LogId>,
+    /// The first entry whose state a [recovery](super::recover::Survivor::read_until) can give, and its log time. The
+    /// time is 0 while the node has all entries. `None` for a node that keeps no history.
+    pub reach: Option<(LogIndex, Micros)>,
     /// Snapshots since the start.
     pub snapshots: SnapshotCounters,
 }
@@ -193,6 +196,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) repairing: bool,
     pub(crate) stopped_at: Option<LogIndex>,
     pub(crate) snapshot: Option<LogId>,
+    pub(crate) reach: Option<(LogIndex, Micros)>,
     pub(crate) snapshots: SnapshotCounters,
     pub(crate) configuration: Option<Arc<Configuration>>,
     /// The index of `configuration`.

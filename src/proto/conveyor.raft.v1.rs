@@ -1298,6 +1298,12 @@ pub struct StatusResponse {
     /// The progress of the copies of a store that the node is sending, receiving or importing, as text.
     #[prost(string, optional, tag = "29")]
     pub copy_progress: ::core::option::Option<::prost::alloc::string::String>,
+    /// The first entry whose state `recover --until` can give from this node; 0 if it keeps no history.
+    #[prost(uint64, tag = "40")]
+    pub reach_index: u64,
+    /// The log time of that entry, in milliseconds since the Unix epoch; 0 while the node has all entries.
+    #[prost(uint64, tag = "41")]
+    pub reach_time_ms: u64,
     /// The version of the program that embeds the node, if it names one.
     #[prost(string, optional, tag = "60")]
     pub host_version: ::core::option::Option<::prost::alloc::string::String>,

@@ -194,6 +194,7 @@ fn with_defaults(mut settings: Table) -> Table {
         peers = { cluster = CLUSTER, secret_file = "secret", single = true }
         edge = { listen = "127.0.0.1:0" }
         // No test needs its log after a power cut, and the temporary directory may be in memory.
+        snapshots = { history_bytes = 0 }
         wal = { allow_unsupported_fs = true }
     };
 

@@ -1,10 +1,12 @@
-//! Durations and sizes in flags and settings, as a plain number or with a unit.
+//! Durations and sizes in flags and settings, as a plain number or with a unit, and places in the log.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use jiff::{Span, SpanRelativeTo};
+use jiff::{Span, SpanRelativeTo, Timestamp};
+
+use crate::node::recover::LogPoint;
 
 /// What a plain number counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +100,13 @@ impl Unit {
             Self::Days => "90d",
         }
     }
+}
+
+/// A parser for clap of an index or a time. A time needs its offset, since a guess could lose hours of commands.
+pub(crate) fn log_point(text: &str) -> Result<LogPoint, String> {
+    let time = || u64::try_from(text.parse::<Timestamp>().ok()?.as_microsecond()).ok();
+    let point = text.parse().ok().map(LogPoint::Index).or_else(|| time().map(LogPoint::Time));
+    point.ok_or_else(|| "expected an index, or a time with its offset such as 2027-01-09T14:30:00Z".to_owned())
 }
 
 /// Whether a comma may separate thousands. The parser of durations would take it for a decimal sign.

@@ -172,9 +172,10 @@ impl<F: Files> SnapshotFolder<F> {
         self.files.sync_dir()
     }
 
-    /// Removes a snapshot.
+    /// Removes a snapshot, or leaves it to the history.
     pub(crate) fn remove(&self, last: LogId) -> io::Result<()> {
-        self.files.remove(&name_of(last))
+        let name = name_of(last);
+        if self.files.retire(&name) { Ok(()) } else { self.files.remove(&name) }
     }
 
     /// Reads a part of a snapshot.

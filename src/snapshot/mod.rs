@@ -7,6 +7,7 @@ mod attempts;
 mod export;
 mod file;
 mod folder;
+mod history;
 mod options;
 mod receive;
 mod reserve;
@@ -19,6 +20,7 @@ pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHea
 #[cfg(feature = "backup")]
 pub(crate) use folder::is_unfinished;
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot, last_of};
+pub(crate) use history::{Base, HistoryFolder, Past};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{ImportNeedsRoom, NoRoom, Offered, Receiver, Taken};
 pub(crate) use reserve::{Size, check_reserve, no_room, reserve, takes_reserve};

@@ -39,6 +39,11 @@ pub struct SnapshotOptions {
     /// These entries are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
     /// `keep_tail_bytes` or the size of the snapshot, whichever is larger.
     pub keep_for_peers_entries: u64,
+    /// Limit of the bytes of older entries and snapshots that a node keeps on its disk, so that a
+    /// [recovery](crate::node::recover::Survivor::read_until) can undo an old command. They are the first to go when
+    /// space is short. A node with a store on disk keeps none. 0: none. Default 512 MiB, and at this default at most a
+    /// tenth of the volume.
+    pub history_bytes: u64,
     /// Limit of the rate at which a snapshot is written to disk, bytes a second. Default 256 MiB.
     pub write_bytes_per_second: u64,
     /// Limit of the rate at which snapshots are sent, to all peers together, bytes a second. Default 64 MiB.
@@ -56,6 +61,7 @@ impl Default for SnapshotOptions {
             keep_tail_entries: 10_000,
             keep_tail_bytes: 16 * MIB,
             keep_for_peers_entries: 400_000,
+            history_bytes: 512 * MIB,
             write_bytes_per_second: 256 * MIB,
             send_bytes_per_second: 64 * MIB,
             chunk_bytes: limits::MAX_SNAPSHOT_CHUNK as u32,

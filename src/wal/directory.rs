@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use rustix::fs::FlockOperation;
 
 use super::direct::DirectWrites;
-use super::error::{failed_sync, lacked_room};
+use super::error::{failed_sync, is_full, lacked_room};
 use super::file_system::FileSystem;
-use super::io::{DiskRoom, EventSink, Files, Lane, Medium, Task};
+use super::io::{DiskRoom, EventSink, Files, History, Lane, Medium, Task};
 use super::layout::{LOCK_FILE, MAX_UNIT, META_FILE, MIN_UNIT};
 use super::legacy;
 use super::mapping::Mapping;
@@ -51,6 +51,8 @@ pub struct DirFiles {
     through: bool,
     /// Set before the log opens, if direct writes are wanted and sound.
     direct: OnceLock<DirectWrites>,
+    /// Set before the log opens, for a state in memory.
+    history: OnceLock<Box<dyn History>>,
     /// The lock of the directory, held as long as a task may write.
     _lock: File,
 }
@@ -77,6 +79,38 @@ impl DirFiles {
 
     fn open(&self, name: &str, create: bool, truncate: bool) -> io::Result<File> {
         OpenOptions::new().read(true).write(true).create(create).truncate(truncate).mode(0o600).open(self.path(name))
+    }
+
+    /// Does `work` again if it has met a full disk, and the history had space to give.
+    fn at_cost_of_history(&self, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let done = work();
+        let history = self.history().filter(|_| done.as_ref().is_err_and(is_full));
+        let paths = history.map(History::give_up).unwrap_or_default();
+        if paths.is_empty() {
+            return done;
+        }
+
+        tracing::warn!(place = self.place(), "the history is removed, because the disk is full");
+        for path in paths {
+            // Not in steps, since the space is needed now. Another thread may have been faster.
+            let _ = fs::remove_file(self.path(&path));
+        }
+        work()
+    }
+
+    fn allocate_once(&self, name: &str, len: u64) -> io::Result<()> {
+        lock(&self.open).remove(name);
+        let file = self.open(name, true, true)?;
+        if let Err(error) = self.fill(&file, len) {
+            // Gives the space back.
+            let _ = fs::remove_file(self.path(name));
+            // Only the last sync leaves a file of this length. If that stays, the next attempt would take it for
+            // finished.
+            let stays = self.size(name).is_ok_and(|size| size == len);
+            return Err(if stays { failed_sync(error) } else { error });
+        }
+        lock(&self.open).insert(name.to_owned(), Arc::new(file));
+        Ok(())
     }
 
     fn fill(&self, file: &File, len: u64) -> io::Result<()> {
@@ -158,7 +192,7 @@ impl Files for DirFiles {
     }
 
     fn write(&self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file(name, true)?.write_all_at(bytes, offset)
+        self.at_cost_of_history(|| self.file(name, true)?.write_all_at(bytes, offset))
     }
 
     fn sync(&self, name: &str) -> io::Result<()> {
@@ -166,18 +200,7 @@ impl Files for DirFiles {
     }
 
     fn allocate(&self, name: &str, len: u64) -> io::Result<()> {
-        lock(&self.open).remove(name);
-        let file = self.open(name, true, true)?;
-        if let Err(error) = self.fill(&file, len) {
-            // Gives the space back.
-            let _ = fs::remove_file(self.path(name));
-            // Only the last sync leaves a file of this length. If that stays, the next attempt would take it for
-            // finished.
-            let stays = self.size(name).is_ok_and(|size| size == len);
-            return Err(if stays { failed_sync(error) } else { error });
-        }
-        lock(&self.open).insert(name.to_owned(), Arc::new(file));
-        Ok(())
+        self.at_cost_of_history(|| self.allocate_once(name, len))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -207,6 +230,16 @@ impl Files for DirFiles {
             freeing.submit(Duration::ZERO, large);
         }
         removed
+    }
+
+    fn retire(&self, name: &str) -> bool {
+        let is_taken = self.history().is_some_and(|history| history.take(name));
+        let closed_without_the_lock = is_taken.then(|| lock(&self.open).remove(name));
+        closed_without_the_lock.is_some()
+    }
+
+    fn history(&self) -> Option<&dyn History> {
+        Some(&**self.history.get()?)
     }
 
     fn is_used_elsewhere(&self, name: &str) -> bool {
@@ -339,6 +372,13 @@ impl MappedDir {
         self
     }
 
+    /// Lets the log and the snapshots leave their old files to `history`.
+    #[must_use]
+    pub(crate) fn with_history(self, history: impl History + 'static) -> Self {
+        self.files.history.get_or_init(|| Box::new(history));
+        self
+    }
+
     /// Locks a directory, which is created with mode 0700 if it is missing, and starts the lanes' threads.
     /// They, or `pump`, pass events to `sink`.
     ///
@@ -384,6 +424,7 @@ impl MappedDir {
             ram,
             through: options.write_mode.is_through(ram, options.sync),
             direct: OnceLock::new(),
+            history: OnceLock::new(),
             _lock: lock,
         });
 

@@ -42,6 +42,7 @@ impl<M: Medium> LogStorage<M> {
             })
         };
         self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+        self.trim_history();
     }
 
     pub(super) fn looked_at_disk(

@@ -276,12 +276,15 @@ pub(super) fn failed_sync(error: io::Error) -> io::Error {
     io::Error::other(FailedSync(error))
 }
 
+/// Whether an error means that the disk is full. That of a failed sync does not count.
+pub(super) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Whether a call has failed because the disk was full, even if it was a sync.
 pub(super) fn lacked_room(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
     let sync = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let cause = sync.map_or(error, |FailedSync(cause)| cause);
-    matches!(cause.kind(), StorageFull | QuotaExceeded)
+    is_full(sync.map_or(error, |FailedSync(cause)| cause))
 }
 
 /// What follows an error that fails the log in the directory `place`, if there is something to do about it.

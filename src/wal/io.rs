@@ -4,6 +4,7 @@
 //! So the same log, with its syncs and its recovery, runs over a directory with threads and over memory
 //! in a single-threaded test.
 
+use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use std::time::Duration;
 
 use super::error::FlushError;
 use super::mapping::Mapping;
+use crate::types::{LogIndex, Micros};
 
-/// The files of one log directory. Names are plain file names. All calls may block.
+/// The files of one log directory. Names are plain file names, or paths into its history. All calls may block.
 pub trait Files: Send + Sync + 'static {
     /// The directory, for messages.
     fn place(&self) -> String;
@@ -43,6 +45,14 @@ pub trait Files: Send + Sync + 'static {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
+    /// Moves a segment or a snapshot that is no longer needed into the history. Returns `false` if the file has stayed.
+    fn retire(&self, _name: &str) -> bool {
+        false
+    }
+    /// The history, if the directory has one.
+    fn history(&self) -> Option<&dyn History> {
+        None
+    }
     /// Whether a file is known to have another name or to be open elsewhere, so that it must not be overwritten.
     fn is_used_elsewhere(&self, _name: &str) -> bool {
         false
@@ -93,6 +103,20 @@ pub trait Files: Send + Sync + 'static {
     fn random(&self, bytes: &mut [u8]) -> io::Result<()> {
         getrandom::fill(bytes).map_err(io::Error::other)
     }
+}
+
+/// Keeps older segments and snapshots in a folder, for a recovery. The caller removes the files that it gives up, whose
+/// paths are relative to the log's directory.
+pub trait History: Debug + Send + Sync {
+    /// Moves a file into the folder, and returns whether it has.
+    fn take(&self, name: &str) -> bool;
+    /// Gives up the files that are of no use, that exceed its limit, or that would leave less than `keep_free` bytes on
+    /// the disk. A segment of this log comes with its former name.
+    fn surplus(&self, room: Option<DiskRoom>, keep_free: u64) -> Vec<(String, Option<String>)>;
+    /// Gives up all files.
+    fn give_up(&self) -> Vec<String>;
+    /// The first entry whose state a recovery can give, and its log time if that is known. This does not block.
+    fn reach(&self) -> Option<(LogIndex, Micros)>;
 }
 
 /// Blocking work that runs on a lane of the medium.

@@ -9,6 +9,8 @@ use crate::types::{ClusterId, HardState, Incarnation, LogId, LogIndex, ReplicaId
 pub(crate) const VERSION: u16 = 1;
 pub(crate) const META_FILE: &str = "META";
 pub(crate) const HINT_FILE: &str = "HINT";
+/// The folder of the history, within the directory of the log.
+pub(crate) const HISTORY_DIR: &str = "history";
 pub(crate) const LOCK_FILE: &str = "LOCK";
 
 const META_MAGIC: [u8; 8] = *b"cnvrMETA";

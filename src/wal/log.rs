@@ -182,6 +182,8 @@ pub(super) struct Trim {
     pub(super) in_meta: bool,
     /// The segment with RESET whose header is not durable: until then the old segments are the log.
     pub(super) reset: Option<u64>,
+    /// Segments that were still read when they left the log. The history must not give them back for reuse meanwhile.
+    pub(super) still_read: Vec<(u64, Weak<Mapping>)>,
 }
 
 /// What is known of the disk.

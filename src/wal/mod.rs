@@ -24,7 +24,8 @@
 //! * Writing: `log` is an open log. `write` and `tail` append to it, `flush` and `write_back` make that durable, and
 //!   `meta` stores term and vote. `direct` writes past the page cache, and `holds` then keeps the pages of readers.
 //! * Space: `prepare` makes pages writable in advance, `trim` removes old segments, `pool` keeps some for reuse, and
-//!   `release` bounds the memory. `disk` watches the free space.
+//!   `release` bounds the memory. `history` takes back the segments that were kept for a recovery, and `disk` watches
+//!   the free space.
 //! * Reading: `read` finds entries through `index`, and `fetch` loads those that are not in memory.
 //! * Opening: `recovery` runs `scan` and `replay`, and `rewrite` makes the new tail. `repair` cuts off damage.
 //! * Without opening: `offline`, `inspect`, `survey`, `verify` and `preflight`.
@@ -41,6 +42,7 @@ mod flush;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
+mod history;
 mod holds;
 mod index;
 mod inspect;
@@ -85,14 +87,17 @@ pub use directory::{DirFiles, MappedDir};
 pub(crate) use error::VisitError;
 #[doc(hidden)]
 pub use error::{Damage, LogFailure, OpenError, ReadError, RepairError, WriteError};
+pub(crate) use history::Lineage;
+#[cfg(test)]
+pub(crate) use history::Link;
 #[doc(hidden)]
 pub use inspect::{BatchItem, EntryItem, HeaderItem, HintItem, Item, MetaItem, SegmentItem, StopItem, inspect};
 pub use io::DiskRoom;
 #[doc(hidden)]
-pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
+pub use io::{EventSink, Files, History, Lane, Medium, MediumEvent, Task};
 #[cfg(feature = "backup")]
 pub(crate) use layout::HINT_FILE;
-pub(crate) use layout::{LOCK_FILE, META_FILE};
+pub(crate) use layout::{HISTORY_DIR, LOCK_FILE, META_FILE};
 pub use log::LogStorage;
 #[doc(hidden)]
 pub use mapping::Mapping;

@@ -2,7 +2,7 @@
 //! works on the log of a running node, on a copy, and on a damaged log.
 
 use std::cmp::max_by_key;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -13,19 +13,20 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 
-use super::OpenError;
 use super::directory::{LOCK_TIMEOUT, lock_file, names_in, unit_of};
 use super::error::VisitError;
 use super::io::Files;
-use super::layout::{LOCK_FILE, MetaSlot};
+use super::layout::{HISTORY_DIR, LOCK_FILE, MetaSlot};
 use super::log::Segment;
 use super::mapping::Mapping;
 use super::read::{frame_bytes, read};
-use super::scan::{LogContents, io_error};
+use super::replay::Replayer;
+use super::scan::{self, Listing, LogContents, io_error};
 use super::survey::{Verified, VerifiedSegment, end_of, survey};
+use super::{OpenError, meta};
 use crate::entry::entries;
 use crate::os;
-use crate::types::{ClusterId, Entry, Incarnation, LogIndex, Term};
+use crate::types::{ClusterId, Entry, Incarnation, LogId, LogIndex, Term};
 
 /// Bytes of entries that are read at once.
 const PIECE: usize = 1 << 20;
@@ -37,6 +38,8 @@ pub struct DirReader {
     unit: u32,
     /// The only files that are listed, if the reader [holds](Self::holding) them.
     held: Option<BTreeMap<String, File>>,
+    /// The files of the history that are read as if they were still in the directory.
+    history: Option<Vec<String>>,
 }
 
 impl DirReader {
@@ -51,7 +54,7 @@ impl DirReader {
         if !dir.metadata().map_err(failed())?.is_dir() {
             return Err(failed()(io::ErrorKind::NotADirectory.into()));
         }
-        Ok(Self { unit: unit_of(&dir), path, held: None })
+        Ok(Self { unit: unit_of(&dir), path, held: None, history: None })
     }
 
     /// Opens the `wanted` files, and from then on lists only those. They stay readable when a running node removes
@@ -67,6 +70,20 @@ impl DirReader {
             held.insert(name, file);
         }
         Ok(Self { held: Some(held), ..self })
+    }
+
+    /// Also lists these files of the history, and finds those that a running node moves there.
+    pub(crate) fn with_history(self, names: Vec<String>) -> Self {
+        Self { history: Some(names), ..self }
+    }
+
+    fn find<T>(&self, name: &str, open: impl Fn(PathBuf) -> io::Result<T>) -> io::Result<T> {
+        match open(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.history.is_some() => {
+                open(self.path.join(HISTORY_DIR).join(name))
+            }
+            found => found,
+        }
     }
 
     fn held_file(&self, name: &str) -> Option<&File> {
@@ -130,14 +147,17 @@ impl Files for DirReader {
     fn list(&self) -> io::Result<Vec<String>> {
         match &self.held {
             Some(held) => Ok(held.keys().cloned().collect()),
-            None => names_in(&self.path),
+            None => {
+                let history = self.history.iter().flatten().cloned();
+                Ok(BTreeSet::from_iter(history.chain(names_in(&self.path)?)).into_iter().collect())
+            }
         }
     }
 
     fn size(&self, name: &str) -> io::Result<u64> {
         match self.held_file(name) {
             Some(file) => Ok(file.metadata()?.len()),
-            None => Ok(fs::metadata(self.path.join(name))?.len()),
+            None => Ok(self.find(name, fs::metadata)?.len()),
         }
     }
 
@@ -145,7 +165,7 @@ impl Files for DirReader {
         match self.held_file(name) {
             Some(file) => file.read_exact_at(buf, offset),
             // Opened each time: a running node may have reused the file under another name.
-            None => File::open(self.path.join(name))?.read_exact_at(buf, offset),
+            None => self.find(name, File::open)?.read_exact_at(buf, offset),
         }
     }
 
@@ -206,8 +226,24 @@ impl<'a, F: Files> OfflineLog<'a, F> {
     /// # Errors
     /// Those that opening would return.
     pub(crate) fn read(files: &'a F, distrust_page_cache: bool) -> Result<Self, OpenError> {
-        let (mut meta, listing, replayer) = survey(files, distrust_page_cache)?;
-        let mut recovered = replayer.replay(&listing)?;
+        let (meta, listing, replayer) = survey(files, distrust_page_cache)?;
+        Self::replayed(files, meta, &listing, &replayer)
+    }
+
+    /// As [`read`](Self::read), as if the log still began after `start`.
+    pub(crate) fn read_after(files: &'a F, start: LogId) -> Result<Self, OpenError> {
+        let (mut meta, _) = meta::read_valid(files)?;
+        meta.set_start(start);
+        Self::replayed(files, meta, &scan::list(files, &meta.log_id)?, &Replayer::new(files, meta, false))
+    }
+
+    fn replayed(
+        files: &'a F,
+        mut meta: MetaSlot,
+        listing: &Listing,
+        replayer: &Replayer<'_, F>,
+    ) -> Result<Self, OpenError> {
+        let mut recovered = replayer.replay(listing)?;
         let end = end_of(&meta, &recovered);
         recovered.add_pending(files)?;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use super::LogFailure;
+use super::error::is_full;
 use super::io::{Event, Files, FreeSegment, Lane, Medium, MediumEvent, PreparedSegment};
 use super::layout::{pool_name, segment_name};
 use super::log::{LogStorage, PrepareRequest};
@@ -103,11 +104,6 @@ fn prepare_with<F: Files>(
 
     let why = format!("{FILES} files in a row have pages that cannot be written");
     Err(io::Error::other(why))
-}
-
-/// Whether an error means that the disk is full.
-fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether an error of opening, creating, allocating or mapping a file may go away by itself. The error of

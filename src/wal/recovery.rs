@@ -214,7 +214,8 @@ impl<F: Files> Recovery<'_, F> {
     fn sweep(&mut self, listing: &Listing, recovered: &Recovered, tail: &Tail) -> Result<(), OpenError> {
         let keep = |seq: u64| recovered.chain.iter().any(|live| live.seq == seq) || tail.seq == seq;
         let io = |name: &str| OpenError::io(format!("removing {name} in {}", self.files.place()));
-        for live in listing.live.iter().filter(|live| !keep(live.seq)) {
+        // A stop between a compaction and its removals must leave no gap in the history.
+        for live in listing.live.iter().filter(|live| !keep(live.seq) && !self.files.retire(&live.name)) {
             self.files.remove(&live.name).map_err(io(&live.name))?;
         }
 

@@ -12,10 +12,11 @@ use super::log::{LogStorage, Segment};
 use super::{LogFailure, WriteError};
 use crate::types::{LogId, Micros, TermRuns, WriteId};
 
-/// Removes segment files, or keeps them for reuse. Returns the latter.
+/// Leaves segment files to the history, or else removes them or keeps them for reuse. Returns the latter.
 fn discard<F: Files>(files: &F, reuse: Vec<FreeSegment>, mut remove: Vec<FreeSegment>) -> io::Result<Vec<FreeSegment>> {
     let mut pooled = Vec::new();
-    for free in reuse {
+    remove.retain(|free| !files.retire(&free.name));
+    for free in reuse.into_iter().filter(|free| !files.retire(&free.name)) {
         let Some(seq) = parse_name(&free.name, "seg-") else {
             continue;
         };
@@ -161,9 +162,12 @@ impl<M: Medium> LogStorage<M> {
         let limit = self.pool_limit();
         for mut segment in std::mem::take(&mut self.trim.waiting) {
             self.keep_or_release_pages(&mut segment);
-            let Segment { name, map, pinned, size, .. } = segment;
+            let Segment { seq, name, map, pinned, size, .. } = segment;
             // A file whose bytes are still read is removed, which leaves those bytes as they are.
             let sole = pinned.upgrade().is_none_or(|map| !map.is_read());
+            if !sole && self.files.history().is_some() {
+                self.trim.still_read.push((seq, pinned));
+            }
             let room = self.pool.len() + reuse.len() < limit;
             if sole && room && u64::from(size) == self.options.segment_bytes {
                 reuse.push(FreeSegment { name, map });
@@ -175,6 +179,7 @@ impl<M: Medium> LogStorage<M> {
         let files = Arc::clone(&self.files);
         let task = move || MediumEvent(Event::Trimmed(discard(&*files, reuse, remove)));
         self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+        self.trim_history();
     }
 
     pub(super) fn trimmed(&mut self, result: io::Result<Vec<FreeSegment>>) -> Result<(), LogFailure> {

@@ -96,12 +96,16 @@ pub(crate) fn has_program(program: &str) -> bool {
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
-/// The files of a directory, by name.
+/// The files of a directory and of its folders, by their paths within it.
 pub(crate) fn files_of(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(dir).expect("directory").map(|entry| {
+    let entries = fs::read_dir(dir).expect("directory").flat_map(|entry| {
         let entry = entry.expect("entry");
         let name = entry.file_name().into_string().expect("UTF-8");
-        (name, fs::read(entry.path()).expect("readable"))
+        if entry.path().is_dir() {
+            let below = files_of(&entry.path()).into_iter();
+            return below.map(|(file, bytes)| (format!("{name}/{file}"), bytes)).collect();
+        }
+        vec![(name, fs::read(entry.path()).expect("readable"))]
     });
     entries.collect()
 }

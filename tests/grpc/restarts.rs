@@ -66,7 +66,9 @@ fn copy(from: &Path, to: &Path) {
         Ok((entry.file_name(), std::fs::read(entry.path())?))
     };
     let files: Vec<_> = loop {
-        let files: io::Result<_> = std::fs::read_dir(from).expect("a folder").map(read).collect();
+        let entries = std::fs::read_dir(from).expect("a folder");
+        let entries = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "history"));
+        let files: io::Result<_> = entries.map(read).collect();
         match files {
             // The running log has renamed a free file to prepare its next segment.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -174,14 +174,16 @@ async fn the_disk_use_of_a_node_stays_within_its_sizing() {
     let _guard = common::real_time_guard();
     let site = Site::new(1);
     let (every, tail, segment) = (8 * MIB, MIB, 8 * MIB);
-    let snapshots = format!("[snapshots]\nevery_bytes = {every}\nkeep_tail_bytes = {tail}\n");
+    let history = 24 * MIB;
+    let snapshots =
+        format!("[snapshots]\nevery_bytes = {every}\nkeep_tail_bytes = {tail}\nhistory_bytes = {history}\n");
     site.add_settings(1, &snapshots);
     let node = site.start(1);
     let load = Load::start(&site).await;
     // What callers overwrite, and the names.
     let state = CALLERS * COMMAND as u64 + MIB;
     // One is prepared, two are kept to be used again, and of two only a part is needed.
-    let allowed = every + tail + 3 * state + 5 * segment;
+    let allowed = every + tail + 3 * state + 5 * segment + history;
     let (begun, mut most) = (Instant::now(), 0);
     while load.bytes() < 3 * allowed {
         assert!(begun.elapsed() < FILLED_WITHIN, "{} bytes", load.bytes());

@@ -17,6 +17,7 @@ mod followers;
 mod forward;
 mod founding;
 mod full_disk;
+mod history;
 #[cfg(feature = "testing")]
 mod in_memory;
 mod leadership;

@@ -158,7 +158,7 @@ async fn a_rollback_is_refused_after_a_rename() {
 fn data(dir: &Path) -> Vec<u64> {
     let files = std::fs::read_dir(dir).expect("listed").map(|file| file.expect("listed").path());
     let hash = |path| xxhash_rust::xxh3::xxh3_64(&std::fs::read(path).expect("read"));
-    let mut hashes: Vec<_> = files.filter(|path| !path.ends_with("META")).map(hash).collect();
+    let mut hashes: Vec<_> = files.filter(|path| path.is_file() && !path.ends_with("META")).map(hash).collect();
     hashes.sort_unstable();
     hashes
 }

@@ -204,6 +204,7 @@ fn node_settings(cluster: &str, id: u64, [peers, clients, metrics]: Ports, all: 
          [edge]\nlisten = \"127.0.0.1:{clients}\"\n\n\
          [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\n\
          [backup]\ndir = \"backups-{id}\"\n\n\
+         [snapshots]\n# A trial stays small.\nhistory_bytes = 0\n\n\
          [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
     )
 }

@@ -188,6 +188,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.repairing = self.core.is_repairing();
             published.stopped_at = self.core.quarantined().filter(|_| !self.core.failed());
             published.snapshot = self.snapshots.newest();
+            published.reach = self.log.reach();
             published.snapshots = self.snapshots.counters();
             published.stopping = self.stopping;
             published.disk_full = self.log.refuses_entries();

@@ -28,18 +28,28 @@ pub enum RecoverError {
         /// The directory.
         directory: String,
     },
-    /// The directory's snapshot or store is past the wanted entry, or its log ends before it.
+    /// The directory's history or store is past the wanted entry, or its log ends before it.
     #[error(
         "this directory can give the state at entries {}..={}, but not at {index}: {}", .range.0, .range.1,
         if *index > range.1 {
             "its log ends earlier. Use the directory of a member that has that entry"
         } else {
-            "its snapshot or its store is past that entry. Try the directory of another member, or restore a backup"
+            "its history or its store is past that entry. Try the directory of another member, or restore a backup"
         }
     )]
     OutOfRange {
         /// The wanted entry.
         index: LogIndex,
+        /// The first and the last entry whose state the directory can give.
+        range: (LogIndex, LogIndex),
+    },
+    /// The directory's history or store is past the wanted time.
+    #[error(
+        "this directory can give the state at entries {}..={}, which are all later than that time. Try the directory \
+         of another member, or restore a backup",
+        .range.0, .range.1
+    )]
+    TooEarly {
         /// The first and the last entry whose state the directory can give.
         range: (LogIndex, LogIndex),
     },

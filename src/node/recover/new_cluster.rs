@@ -116,7 +116,7 @@ impl SurvivingDirectory {
         let origin = Origin {
             state,
             last: start_above(self.highest(), SystemTime::now()),
-            time_us: self.time_us,
+            time_us: self.plan.last_time_us,
             feature_level: self.versions.pack(),
             member: self.member().cloned().unwrap_or_default(),
         };

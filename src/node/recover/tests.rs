@@ -89,8 +89,8 @@ fn refusal(dir: &Path) -> String {
 }
 
 fn bytes(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(dir).expect("directory").map(|entry| {
-        let entry = entry.expect("entry");
+    let entries = fs::read_dir(dir).expect("directory").map(|entry| entry.expect("entry"));
+    let entries = entries.filter(|entry| entry.path().is_file()).map(|entry| {
         let name = entry.file_name().into_string().expect("UTF-8");
         (name, fs::read(entry.path()).expect("readable"))
     });
@@ -156,7 +156,9 @@ async fn a_recovery_until_an_entry_has_the_state_and_the_sessions_of_that_entry(
     let place = Place::new();
     let old = place.path("old");
     let credentials = place.certs.credentials(1).expect("credentials");
-    let node = builder().start(RouterStateMachine::new(), Cluster::single(&old, credentials)).await.expect("starts");
+    let without_history = builder().snapshots(SnapshotOptions { history_bytes: 0, ..SnapshotOptions::default() });
+    let node = without_history.start(RouterStateMachine::new(), Cluster::single(&old, credentials)).await;
+    let node = node.expect("starts");
     node.wait_until_leading().await.expect("it leads");
     let snapshot = node.take_snapshot(Duration::from_secs(30)).await.expect("taken").index;
 
@@ -181,7 +183,7 @@ async fn a_recovery_until_an_entry_has_the_state_and_the_sessions_of_that_entry(
         assert_eq!((plan.undone(), plan.undone_commands), ((*index < end).then_some((index + 1, end)), commands));
         assert_eq!(plan.superseded(), None);
     }
-    for (index, why) in [(0, "snapshot"), (snapshot - 1, "snapshot"), (end + 1, "log ends")] {
+    for (index, why) in [(0, "history"), (snapshot - 1, "history"), (end + 1, "log ends")] {
         let said = until(&old, index).expect_err("outside the range").to_string();
         assert!(said.contains(&format!("{snapshot}..={end}")) && said.contains(why), "{said}");
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::node::footprint::STORE;
 use crate::os::mounts::MountPoints;
 use crate::types::NodeId;
-use crate::wal::{LOCK_FILE, META_FILE};
+use crate::wal::{HISTORY_DIR, LOCK_FILE, META_FILE};
 
 /// Call it before the log is opened. The directory has a log from then on, so the warning comes once.
 pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
@@ -28,7 +28,7 @@ pub(crate) fn foreign_file(dir: &Path, is_known: impl Fn(&str) -> bool) -> Optio
     }
     // Without the table, any entry could be a mount.
     let mounts = MountPoints::read()?;
-    let is_own = |name: &str| name == LOCK_FILE || is_known(name);
+    let is_own = |name: &str| [LOCK_FILE, HISTORY_DIR].contains(&name) || is_known(name);
     let name = |entry: &DirEntry| entry.file_name().to_string_lossy().into_owned();
     let mut entries = Vec::from_iter(fs::read_dir(dir.canonicalize().ok()?).ok()?.flatten());
     // Volumes bring hidden files of their own.

@@ -29,7 +29,7 @@ use crate::node::options::NodeOptions;
 use crate::node::panics::panic_text;
 use crate::node::untyped::replica::AnyReplica;
 use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
-use crate::snapshot::SnapshotFolder;
+use crate::snapshot::{HistoryFolder, SnapshotFolder};
 use crate::types::{LogIndex, ReplicaId};
 use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
 
@@ -81,14 +81,15 @@ pub(super) async fn on_disk<N: RaftNetwork>(
     let has_store = replica.state().machine.info().on_disk;
     let host_version = options.host_version.clone();
     let NodeOptions { direct_writes, is_start_logged, .. } = options;
+    let history = HistoryFolder::new(&dir, options.snapshots.history_bytes);
     let open = move |sink, log: &LogOptions| {
         if !is_start_logged {
             log_start(node, host_version.as_deref(), &dir);
         }
         check_volume(&dir, log)?;
-        let medium = MappedDir::open(&dir, sink, log)?;
+        let medium = MappedDir::open(&dir, sink, log)?.with_direct_writes(direct_writes);
         warn_of_foreign_files(node, &dir, has_store);
-        Ok(medium.with_direct_writes(direct_writes))
+        Ok(if has_store { medium } else { medium.with_history(history) })
     };
 
     start_on(options, replica, cluster, open, attach).await

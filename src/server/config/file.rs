@@ -286,6 +286,7 @@ struct Snapshots {
     keep_tail_entries: u64,
     keep_tail_bytes: u64,
     keep_for_peers_entries: u64,
+    history_bytes: u64,
     write_bytes_per_second: u64,
     send_bytes_per_second: u64,
     #[serde(skip)]

@@ -186,6 +186,7 @@ times_last = 3
 keep_tail_entries = 4
 keep_tail_bytes = 5
 keep_for_peers_entries = 6
+history_bytes = 9
 write_bytes_per_second = 7
 send_bytes_per_second = 8
 [limits]

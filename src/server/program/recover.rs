@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 use super::backup::{print_needed_settings, print_next_steps};
 use super::first_member::Flags;
 use super::output::{self, FormatArgs, count, say};
-use crate::node::recover::{NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
+use crate::node::recover::{LogPoint, NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
 use crate::server::failure::Failure;
 use crate::server::host::Host;
+use crate::server::units::log_point;
 use crate::types::LogId;
 
 /// Create a new cluster from one data directory, after a majority is lost for good or to undo a command.
@@ -64,9 +65,10 @@ pub(crate) struct RecoverArgs {
     #[arg(long, value_name = "URL")]
     client_endpoint: Option<String>,
 
-    /// Keep the state at this entry, and undo all later ones; `wal dump` shows the entries, and --dry-run the range
-    #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
-    until: Option<u64>,
+    /// Keep the state at this entry, or at a time such as 2027-01-09T14:30:00Z, and undo all later entries; `wal dump`
+    /// shows the entries, and --dry-run the range
+    #[arg(long, value_name = "INDEX|TIME", value_parser = log_point)]
+    until: Option<LogPoint>,
 
     /// Only show what the directory contains and what would be done
     #[arg(long, conflicts_with = "yes")]
@@ -112,7 +114,9 @@ pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         return Ok(());
     };
     let question = match args.until {
-        Some(index) => format!("Are all commands after entry {index} to be lost? Type yes to recover: "),
+        Some(_) => {
+            format!("Are all commands after entry {} to be lost? Type yes to recover: ", survivor.plan.last.index)
+        }
         None => "Is a majority of the old cluster lost for good? Type yes to recover: ".to_owned(),
     };
     if !args.yes && !output::confirm(&question)? {
@@ -176,6 +180,7 @@ fn plan(plan: &RecoveryPlan) -> Value {
         "members": members.collect::<Vec<_>>(),
         "range": plan.range,
         "kept": entry(plan.last),
+        "kept_time_us": plan.last_time_us,
         "digest": format!("{:032x}", plan.digest),
         "not_known_to_be_committed": plan.uncertain(),
         "undone": plan.undone(),
@@ -226,6 +231,9 @@ fn print_plan(plan: &RecoveryPlan) {
 
     say!("");
     say!("kept   the state at entry {}, digest {}", plan.last, output::digest(&format!("{:032x}", plan.digest)));
+    if plan.last_time_us > 0 {
+        say!("       as of {}", output::time(plan.last_time_us / 1000));
+    }
     print_doubts(plan);
 }
 

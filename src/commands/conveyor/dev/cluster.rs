@@ -14,6 +14,7 @@ use crate::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
 use crate::node::{Applied, RaftNode};
 use crate::router::{RouterState, RouterStateMachine};
 use crate::server::failure::{Context, Failure};
+use crate::snapshot::SnapshotOptions;
 use crate::wal::{LogIdentity, LogOptions, OpenError, check_directory};
 
 /// Small, to save disk space.
@@ -191,6 +192,7 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) ->
     };
     let node = RaftNode::builder(config)
         .log(log)
+        .snapshots(SnapshotOptions { history_bytes: 0, ..SnapshotOptions::default() })
         .budgets(budgets)
         .start(RouterStateMachine::new(), cluster.client_endpoint(endpoint))
         .await?;

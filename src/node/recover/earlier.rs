@@ -1,0 +1,85 @@
+//! Finds the state from which a recovery replays the log up to an entry or a time.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::error::RecoverError;
+use crate::snapshot::{Base, Past, SnapshotHead};
+use crate::types::{LogIndex, Micros};
+use crate::wal::{DirReader, OfflineLog};
+
+/// A place in a log, as an operator names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogPoint {
+    Index(LogIndex),
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "the commands take it"))]
+    Time(Micros),
+}
+
+impl LogPoint {
+    /// Whether the entry with this index and log time comes after the point.
+    fn is_before(self, index: LogIndex, time_us: Micros) -> bool {
+        match self {
+            Self::Index(own) => own < index,
+            Self::Time(own) => own < time_us,
+        }
+    }
+}
+
+/// What the history adds to a directory.
+pub(super) struct Earlier {
+    /// The last entries of its oldest state and of the newest snapshot.
+    pub(super) range: (LogIndex, LogIndex),
+    /// The state to replay from, with the files for that, if the newest snapshot is too late.
+    pub(super) chosen: Option<(Base, Arc<DirReader>)>,
+}
+
+impl Earlier {
+    /// Returns `None` if the directory has no history that leads to its newest snapshot.
+    pub(super) fn find(dir: &Path, log: &OfflineLog<'_, DirReader>, until: Option<LogPoint>) -> Option<Self> {
+        let past = Past::read(dir).ok()?;
+        let (newest, older) = past.bases.split_last()?;
+        // Only a snapshot of the log's own entries proves that those before it were committed.
+        if log.term(newest.last.index) != Some(newest.last.term) {
+            return None;
+        }
+
+        let is_too_late = |base: &Base| until.is_some_and(|until| until.is_before(base.last.index, base.time_us));
+        let chosen = match older.iter().rfind(|base| is_too_late(newest) && !is_too_late(base)) {
+            Some(base) => {
+                let files = DirReader::open(dir).ok()?.with_history(past.files_for(&[*base]));
+                Some((*base, Arc::new(files)))
+            }
+            None => None,
+        };
+        Some(Self { range: (older.first()?.last.index, newest.last.index), chosen })
+    }
+}
+
+pub(super) fn unusable_history(why: impl Display) -> RecoverError {
+    RecoverError::State(format!("the history cannot give that state ({why}). Try the directory of another member"))
+}
+
+/// The last entry of `range` whose log time is at most `time_us`. `head` is that of the restored state.
+pub(super) fn last_index_by(
+    log: &OfflineLog<'_, DirReader>,
+    head: &SnapshotHead,
+    time_us: Micros,
+    range: (LogIndex, LogIndex),
+) -> Result<LogIndex, RecoverError> {
+    let mut last = head.last.index;
+    let read = log.entries_after(last, |entry| {
+        if entry.time_us <= time_us && entry.id.index <= range.1 {
+            last = entry.id.index;
+        }
+        Ok::<_, Infallible>(())
+    });
+    read.map_err(|why| RecoverError::State(why.to_string()))?;
+
+    if head.time_us > time_us || last == 0 {
+        return Err(RecoverError::TooEarly { range });
+    }
+    Ok(last)
+}
