@@ -7,17 +7,26 @@
 //!   8    8 index
 //!  16    6 term
 //!  22    1 kind
-//!  23    1 flags, 0
+//!  23    1 flags: 1 = a run, 2 = a packed run
 //!  24    8 log time, microseconds
 //!  32  len payload, then zeros up to a multiple of 8
 //! ```
 //! Integers are little-endian. Only the leader computes the checksum. Every other node verifies it and
 //! stores the same bytes, so damaged bytes never get a valid checksum.
+//!
+//! From feature level 5 on, a frame may hold a *run* of commands, which `run` describes. Its `len` has only two bytes,
+//! and the next two count its entries. The index is that of the first.
+
+mod run;
+
+use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+pub(crate) use self::run::{Commands, Sealer, cut, unpack, unpacked_len};
+use crate::types::envelope::{self, InSession};
 use crate::types::{Entry, EntryKind, LogId, LogIndex, MAX_TERM, Micros, Term};
 
 /// Bytes of a frame before its payload.
@@ -25,6 +34,11 @@ pub const FRAME_HEADER: usize = 32;
 
 /// Bytes of the checksum, with which a frame begins.
 const CRC: usize = 4;
+
+/// The flags of a frame that holds a run.
+const RUN: u8 = 1;
+/// The flags of a frame that holds a compressed run.
+const PACKED: u8 = 2;
 
 /// Payloads of up to this many bytes are checksummed together with their header.
 const SHORT: usize = 128;
@@ -75,25 +89,49 @@ pub enum FrameError {
     /// A kind that this version does not know.
     #[error("unknown entry kind {0}: written by a newer version")]
     UnknownKind(u8),
+    /// The commands of a run do not fit its header.
+    #[error("the commands of a run do not fit its header")]
+    Run,
     /// Index, term or time do not continue the entry before.
     #[error("the entry does not continue the one before it")]
     Order,
+}
+
+/// The field `len` of a run.
+fn run_len(count: u16, payload_len: u16) -> u32 {
+    (u32::from(count) << 16) | u32::from(payload_len)
 }
 
 impl EntryHeader {
     /// The header of an entry, checksum included.
     #[inline]
     pub fn seal(id: LogId, kind: EntryKind, time_us: Micros, payload: &[u8]) -> Self {
+        Self::seal_with(id, kind, time_us, (0, payload.len() as u32), payload)
+    }
+
+    /// The header of a run of `count` commands from `first` on.
+    fn seal_run(first: LogId, (flags, count): (u8, u16), time_us: Micros, payload: &[u8]) -> Self {
+        let len = u16::try_from(payload.len()).expect("a run is short");
+        Self::seal_with(first, EntryKind::Command, time_us, (flags, run_len(count, len)), payload)
+    }
+
+    /// The header of a packed run once its payload is unpacked to `len` bytes. The checksum does not fit that.
+    fn unpacked(&self, len: u16) -> Self {
+        Self { len: U32::new(run_len(self.count(), len)), flags: RUN, ..*self }
+    }
+
+    #[inline]
+    fn seal_with(id: LogId, kind: EntryKind, time_us: Micros, (flags, len): (u8, u32), payload: &[u8]) -> Self {
         debug_assert!(id.term <= MAX_TERM);
         let mut term = [0; 6];
         term.copy_from_slice(&id.term.to_le_bytes()[..6]);
         let mut header = Self {
             crc: U32::ZERO,
-            len: U32::new(payload.len() as u32),
+            len: U32::new(len),
             index: U64::new(id.index),
             term,
             kind: kind as u8,
-            flags: 0,
+            flags,
             time_us: U64::new(time_us),
         };
         header.crc = U32::new(header.crc_with(payload));
@@ -118,19 +156,56 @@ impl EntryHeader {
         crc32fast::hash(&bytes[..head.len() + payload.len()])
     }
 
-    /// Position of the entry.
+    /// The whole frame.
+    pub(crate) fn with_payload(&self, payload: &[u8]) -> Bytes {
+        let mut bytes = BytesMut::zeroed(self.frame_len());
+        bytes[..FRAME_HEADER].copy_from_slice(self.as_bytes());
+        bytes[FRAME_HEADER..FRAME_HEADER + payload.len()].copy_from_slice(payload);
+        bytes.freeze()
+    }
+
+    /// Position of the first entry.
     #[inline]
     pub fn id(&self) -> LogId {
         let [a, b, c, d, e, f] = self.term;
         LogId::new(Term::from_le_bytes([a, b, c, d, e, f, 0, 0]), self.index.get())
     }
 
+    #[inline]
+    pub(crate) fn is_run(&self) -> bool {
+        matches!(self.flags, RUN | PACKED)
+    }
+
+    #[inline]
+    pub(crate) fn is_packed(&self) -> bool {
+        self.flags == PACKED
+    }
+
+    /// The number of entries in the frame.
+    #[inline]
+    pub(crate) fn count(&self) -> u16 {
+        if self.is_run() { (self.len.get() >> 16) as u16 } else { 1 }
+    }
+
+    /// The index behind the last entry.
+    #[inline]
+    pub(crate) fn end(&self) -> LogIndex {
+        self.index.get().saturating_add(self.count().into())
+    }
+
+    pub(crate) fn covers(&self, index: LogIndex) -> bool {
+        (self.index.get()..self.end()).contains(&index)
+    }
+
     /// Payload bytes.
+    #[inline]
     pub fn payload_len(&self) -> usize {
-        self.len.get() as usize
+        let len = self.len.get();
+        if self.is_run() { usize::from(len as u16) } else { len as usize }
     }
 
     /// Bytes of the whole frame.
+    #[inline]
     pub fn frame_len(&self) -> usize {
         frame_len(self.payload_len())
     }
@@ -175,10 +250,13 @@ pub fn verify_frame(bytes: &[u8], limit: usize) -> Result<EntryHeader, FrameErro
     if crc32fast::hash(&bytes[CRC..FRAME_HEADER + len]) != header.crc() {
         return Err(FrameError::Checksum { index: header.index.get() });
     }
-    if rest[len..padded].iter().any(|&byte| byte != 0) || header.flags != 0 {
+    if rest[len..padded].iter().any(|&byte| byte != 0) || header.flags > PACKED {
         return Err(FrameError::Reserved);
     }
     header.kind()?;
+    if header.is_run() {
+        run::check(&header, Chunks { current: bytes, later: &[] })?;
+    }
     Ok(header)
 }
 
@@ -189,63 +267,130 @@ pub(crate) struct EntryRef<'a> {
     pub(crate) kind: EntryKind,
     pub(crate) time_us: Micros,
     pub(crate) payload: &'a [u8],
+    pub(crate) envelope: Envelope,
+}
+
+/// Where the envelope of a command is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Envelope {
+    InPayload,
+    /// The command is part of a run. It has this session, and its payload has no envelope.
+    Apart(Option<InSession>),
+}
+
+impl<'a> EntryRef<'a> {
+    /// The payload that the entry has in a frame of its own.
+    pub(crate) fn whole_payload(&self) -> Cow<'a, [u8]> {
+        let Envelope::Apart(session) = self.envelope else {
+            return Cow::Borrowed(self.payload);
+        };
+        let mut payload = Vec::with_capacity(envelope::LEN + envelope::SESSION_LEN + self.payload.len());
+        envelope::seal(session, &mut payload);
+        payload.extend_from_slice(self.payload);
+        Cow::Owned(payload)
+    }
 }
 
 impl<'a> From<&'a Entry> for EntryRef<'a> {
     fn from(entry: &'a Entry) -> Self {
-        Self { id: entry.id, kind: entry.kind, time_us: entry.time_us, payload: &entry.payload }
-    }
-}
-
-/// The entries of a run of frames that were verified when they were written or received. Only their
-/// structure is checked again.
-pub(crate) fn entries_in(run: &[u8]) -> impl Iterator<Item = Result<EntryRef<'_>, FrameError>> {
-    let mut rest = run;
-    std::iter::from_fn(move || {
-        if rest.is_empty() {
-            return None;
-        }
-        let next = split_entry(&mut rest);
-        if next.is_err() {
-            rest = &[];
-        }
-        Some(next)
-    })
-}
-
-/// The entries of a run of verified frames. Payloads share the run's bytes.
-pub fn entries(run: Bytes) -> impl Iterator<Item = Result<Entry, FrameError>> {
-    let mut at = 0;
-    std::iter::from_fn(move || {
-        let next = entries_in(&run[at..]).next()?;
-        at = match &next {
-            Ok(entry) => at + frame_len(entry.payload.len()),
-            Err(_) => run.len(),
-        };
-        Some(next.map(|entry| Entry {
+        Self {
             id: entry.id,
             kind: entry.kind,
             time_us: entry.time_us,
-            payload: run.slice_ref(entry.payload),
-        }))
+            payload: &entry.payload,
+            envelope: Envelope::InPayload,
+        }
+    }
+}
+
+/// The header and the payload of each frame. The frames were verified when they were written or received, so only
+/// their structure is checked again.
+pub(crate) fn frames_in(frames: &[u8]) -> impl Iterator<Item = Result<(&EntryHeader, &[u8]), FrameError>> {
+    let mut rest = frames;
+    std::iter::from_fn(move || (!rest.is_empty()).then(|| split_frame(&mut rest)))
+}
+
+/// The entries of such frames, which must be [unpacked](unpack).
+#[inline]
+pub(crate) fn entries_in(frames: &[u8]) -> Entries<'_> {
+    Entries { rest: frames, run: Commands::default() }
+}
+
+/// See [`entries_in`]. It ends after an error.
+#[derive(Debug, Default)]
+pub(crate) struct Entries<'a> {
+    /// The frames that were not begun.
+    rest: &'a [u8],
+    /// What is left of the frame of the last entry.
+    pub(crate) run: Commands<'a>,
+}
+
+impl<'a> Iterator for Entries<'a> {
+    type Item = Result<EntryRef<'a>, FrameError>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.run.is_empty() && self.rest.is_empty() {
+            return None;
+        }
+        let next = next_entry(&mut self.rest, &mut self.run);
+        if next.is_err() {
+            *self = Self::default();
+        }
+        Some(next)
+    }
+}
+
+/// The entries of verified frames. An entry with a frame of its own shares its bytes.
+pub fn entries(mut frames: Bytes) -> impl Iterator<Item = Result<Entry, FrameError>> {
+    let each_frame = std::iter::from_fn(move || {
+        let len = frames_in(&frames).next()?.map_or(frames.len(), |(header, _)| header.frame_len());
+        Some(unpack(frames.split_to(len)))
+    });
+    each_frame.flat_map(|frame| {
+        let owned = |entry: EntryRef<'_>| {
+            let payload = match entry.whole_payload() {
+                Cow::Borrowed(payload) => frame.slice_ref(payload),
+                Cow::Owned(payload) => payload.into(),
+            };
+            Entry { id: entry.id, kind: entry.kind, time_us: entry.time_us, payload }
+        };
+        entries_in(&frame).map(|entry| entry.map(owned)).collect::<Vec<_>>()
     })
 }
 
+/// Takes the first frame off `rest`, or all bytes if there is none.
 #[inline]
-fn split_entry<'a>(rest: &mut &'a [u8]) -> Result<EntryRef<'a>, FrameError> {
-    let (header, body) = EntryHeader::ref_from_prefix(rest).map_err(|_| FrameError::Length)?;
-    let len = header.payload_len();
-    let (payload, _) = body.split_at_checked(len).ok_or(FrameError::Length)?;
-    *rest = rest.get(header.frame_len()..).ok_or(FrameError::Length)?;
-    Ok(EntryRef { id: header.id(), kind: header.kind()?, time_us: header.time_us(), payload })
+fn split_frame<'a>(rest: &mut &'a [u8]) -> Result<(&'a EntryHeader, &'a [u8]), FrameError> {
+    let frames = std::mem::take(rest);
+    let (header, body) = EntryHeader::ref_from_prefix(frames).map_err(|_| FrameError::Length)?;
+    let payload = body.get(..header.payload_len()).ok_or(FrameError::Length)?;
+    *rest = frames.get(header.frame_len()..).ok_or(FrameError::Length)?;
+    Ok((header, payload))
+}
+
+#[inline]
+fn next_entry<'a>(rest: &mut &'a [u8], run: &mut Commands<'a>) -> Result<EntryRef<'a>, FrameError> {
+    if run.is_empty() {
+        let (header, payload) = split_frame(rest)?;
+        if !header.is_run() {
+            let envelope = Envelope::InPayload;
+            return Ok(EntryRef {
+                id: header.id(),
+                kind: header.kind()?,
+                time_us: header.time_us(),
+                payload,
+                envelope,
+            });
+        }
+        *run = Commands::open(header, payload)?;
+    }
+    run.take()
 }
 
 /// Builds the frame of one entry. The log builds its frames in place instead.
 pub fn frame(id: LogId, kind: EntryKind, time_us: Micros, payload: &[u8]) -> Bytes {
-    let mut bytes = BytesMut::zeroed(frame_len(payload.len()));
-    bytes[..FRAME_HEADER].copy_from_slice(EntryHeader::seal(id, kind, time_us, payload).as_bytes());
-    bytes[FRAME_HEADER..FRAME_HEADER + payload.len()].copy_from_slice(payload);
-    bytes.freeze()
+    EntryHeader::seal(id, kind, time_us, payload).with_payload(payload)
 }
 
 /// Verified entries in the chunks that the network delivered, which may end anywhere, with the positions,
@@ -254,6 +399,8 @@ pub fn frame(id: LogId, kind: EntryKind, time_us: Micros, payload: &[u8]) -> Byt
 pub struct EntryBatch {
     chunks: Vec<Bytes>,
     bytes: usize,
+    /// The bytes that unpacking would add.
+    growth: usize,
     first: LogIndex,
     count: u32,
     terms: Vec<LogId>,
@@ -276,18 +423,18 @@ impl EntryBatch {
         let mut source = Chunks::new(&chunks);
         let mut last = prev;
         let mut left = bytes;
-        for _ in 0..count {
-            let (header, payload) = source.frame(&mut left, max_entry)?;
+        while last.index < batch.last_index() {
+            let (header, payload) = source.frame(&mut left, &mut batch.growth, max_entry)?;
             let id = header.id();
             let in_order = id.index == last.index + 1 && id.term >= last.term && header.time_us() >= batch.last_time_us;
             if !in_order {
                 return Err(FrameError::Order);
             }
             batch.note(&header, payload)?;
-            last = id;
+            last = LogId::new(id.term, header.end() - 1);
         }
 
-        if left != 0 {
+        if left != 0 || last.index != batch.last_index() {
             return Err(FrameError::Length);
         }
         batch.chunks = chunks;
@@ -309,23 +456,37 @@ impl EntryBatch {
     }
 
     /// The batch without the entries below `from`, which must be within it or one past its end.
-    pub fn suffix(mut self, from: LogIndex) -> Self {
+    ///
+    /// # Errors
+    /// If `from` lies within a packed run that does not unpack.
+    pub fn suffix(mut self, from: LogIndex) -> Result<Self, FrameError> {
         let skip = from.saturating_sub(self.first).min(u64::from(self.count)) as u32;
         if skip == 0 {
-            return self;
+            return Ok(self);
         }
 
-        let mut source = Chunks::new(&self.chunks);
-        let mut cut = 0;
-        for _ in 0..skip {
-            let len = source.header().frame_len();
-            source.take(len, |_| ());
-            cut += len;
-        }
-
-        self.bytes -= cut;
-        drop_front(&mut self.chunks, cut);
         let first = self.first + u64::from(skip);
+        let mut source = Chunks::new(&self.chunks);
+        let mut dropped = 0;
+        let mut next = self.first;
+        let mut rest_of_run = None;
+        while next < first {
+            let header = source.header();
+            next = header.end();
+            if next > first {
+                let run = source.copy(header.frame_len());
+                rest_of_run = Some(cut(&run, first..=next - 1)?);
+            }
+            source.skip(header.frame_len());
+            dropped += header.frame_len();
+        }
+
+        self.bytes -= dropped;
+        drop_front(&mut self.chunks, dropped);
+        if let Some(rest) = rest_of_run {
+            self.bytes += rest.len();
+            self.chunks.insert(0, rest);
+        }
         self.first = first;
         self.count -= skip;
 
@@ -335,7 +496,7 @@ impl EntryBatch {
             self.terms[0].index = first;
         }
         self.configurations.retain(|entry| entry.id.index >= first);
-        self
+        Ok(self)
     }
 
     /// The chunks, in order. Together they are whole frames.
@@ -346,6 +507,11 @@ impl EntryBatch {
     /// Bytes of all frames.
     pub fn len(&self) -> usize {
         self.bytes
+    }
+
+    /// Bytes of all frames if they were unpacked. No [`suffix`](Self::suffix) is longer.
+    pub(crate) fn unpacked_len(&self) -> usize {
+        self.bytes + self.growth
     }
 
     /// Whether it has no entry.
@@ -425,6 +591,24 @@ impl<'a> Chunks<'a> {
         self.current = rest;
     }
 
+    #[inline]
+    fn skip(&mut self, len: usize) {
+        self.take(len, |_| ());
+    }
+
+    /// Takes the next two bytes.
+    #[inline]
+    fn pair(&mut self) -> [u8; 2] {
+        if let Some((pair, rest)) = self.current.split_first_chunk() {
+            self.current = rest;
+            return *pair;
+        }
+        let mut pair = [0; 2];
+        let mut unfilled = &mut pair[..];
+        self.take(2, |piece| unfilled.put_slice(piece));
+        pair
+    }
+
     /// The header of the next frame. It is not taken, so that a frame within one chunk is one piece.
     #[inline]
     pub(crate) fn header(&self) -> EntryHeader {
@@ -440,7 +624,12 @@ impl<'a> Chunks<'a> {
 
     /// Reads and verifies one frame. The payload is returned only if it is a configuration.
     #[inline]
-    fn frame(&mut self, left: &mut usize, limit: usize) -> Result<(EntryHeader, Option<Bytes>), FrameError> {
+    fn frame(
+        &mut self,
+        left: &mut usize,
+        growth: &mut usize,
+        limit: usize,
+    ) -> Result<(EntryHeader, Option<Bytes>), FrameError> {
         if *left < FRAME_HEADER {
             return Err(FrameError::Length);
         }
@@ -449,15 +638,17 @@ impl<'a> Chunks<'a> {
         *left = left.checked_sub(header.frame_len()).ok_or(FrameError::Length)?;
 
         let len = header.payload_len();
-        let payload = (header.kind == EntryKind::Configuration as u8).then(|| self.copy_payload(len));
+        let payload = (header.kind == EntryKind::Configuration as u8)
+            .then(|| self.copy(FRAME_HEADER + len).slice(FRAME_HEADER..));
+        let whole = self.clone();
         let mut crc = crc32fast::Hasher::new();
-        self.take(CRC, |_| ());
+        self.skip(CRC);
         self.take(FRAME_HEADER - CRC + len, |piece| crc.update(piece));
         if crc.finalize() != header.crc() {
             return Err(FrameError::Checksum { index: header.index.get() });
         }
 
-        let mut clean = header.flags == 0;
+        let mut clean = header.flags <= PACKED;
         self.take(len.next_multiple_of(8) - len, |piece| {
             clean &= piece.iter().all(|&byte| byte == 0);
         });
@@ -466,14 +657,21 @@ impl<'a> Chunks<'a> {
         }
 
         header.kind()?;
+        if header.is_run() {
+            let len = run::check(&header, whole)?;
+            if len > limit {
+                return Err(FrameError::TooLarge { len, limit });
+            }
+            *growth += frame_len(len) - header.frame_len();
+        }
         Ok((header, payload))
     }
 
-    /// The payload of the next frame, which is not taken.
-    fn copy_payload(&self, len: usize) -> Bytes {
-        let mut frame = BytesMut::with_capacity(FRAME_HEADER + len);
-        self.clone().take(FRAME_HEADER + len, |piece| frame.extend_from_slice(piece));
-        frame.freeze().slice(FRAME_HEADER..)
+    /// The next `len` bytes, which are not taken.
+    fn copy(&self, len: usize) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(len);
+        self.clone().take(len, |piece| bytes.extend_from_slice(piece));
+        bytes.freeze()
     }
 }
 
@@ -528,7 +726,7 @@ mod tests {
             assert_eq!(parts.terms(), whole.terms());
             assert_eq!(parts.configurations(), whole.configurations());
             for from in 5..=9 {
-                let tail = parts.clone().suffix(from);
+                let tail = parts.clone().suffix(from).expect("no runs");
                 let bytes: Vec<u8> = tail.chunks().concat();
                 let skip = all.len() - bytes.len();
                 assert_eq!(bytes, all[skip..]);

@@ -1,6 +1,7 @@
 //! Basic types: ids of nodes and clusters, terms, log positions, entries.
 
 mod advice;
+pub(crate) mod envelope;
 mod limit;
 pub(crate) mod random;
 pub(crate) mod run;

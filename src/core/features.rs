@@ -226,6 +226,11 @@ impl RaftCore {
         self.configuration().map_or(0, |configuration| configuration.feature_level)
     }
 
+    /// The feature level that this node knows to be committed; 0 without one.
+    pub(crate) fn committed_level(&self) -> u32 {
+        self.committed_configuration().map_or(0, |(_, committed)| committed.versions().level)
+    }
+
     /// What each member supports, if it is connected.
     pub(crate) fn support(&self) -> impl Iterator<Item = (NodeId, Option<Support>)> {
         let members = self.configuration().into_iter().flat_map(|configuration| configuration.members());

@@ -23,6 +23,8 @@ pub(crate) struct NodeOptions {
     pub(crate) hold_upgrades: bool,
     /// This node has that option. The cluster's feature level says whether all members do.
     pub(crate) large_commands: bool,
+    /// The node has `peers.compression`, so it compresses the runs that it writes as the leader.
+    pub(crate) packs_runs: bool,
     pub(crate) allows_stopped_replay: bool,
     pub(crate) separate_driver: bool,
     pub(crate) network_threads: Option<usize>,

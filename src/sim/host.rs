@@ -255,7 +255,10 @@ impl<S: StateMachine> Host<S> {
         let jobs = Jobs::default();
         let snapshots = Queue::default();
         let folder = SnapshotFolder::new(made.log.files());
-        let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots));
+        let mut driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots));
+        if rates.job_entries > 0 {
+            driver.set_job_entries(rates.job_entries);
+        }
 
         self.process = Some(Box::new(Process {
             me,
@@ -375,6 +378,8 @@ impl NodeParts {
             digest_every: Some(DIGEST_EVERY),
             hand_over_when_slow: rates.hand_over_when_slow > 0,
             large_commands: Versions::unpack(self.knows_level).has_large_commands(),
+            // Members may differ in this.
+            packs_runs: self.me.node.is_multiple_of(2),
             ..NodeOptions::default()
         };
         let parts = ContextParts { inbox, ..ContextParts::default() };

@@ -42,6 +42,8 @@ pub(crate) struct Rates {
     pub(crate) apply: Range<Micros>,
     /// What the state machine takes for each entry, and reports to admission. With 0 it reports nothing.
     pub(crate) apply_cost: Micros,
+    /// The most entries of a job of the applier; 0 = as usual. Few make snapshots fall within frames.
+    pub(crate) job_entries: u64,
     pub(crate) proposals: Range<Micros>,
     /// The largest error of a clock's rate, parts per million.
     pub(crate) clock_ppm: u64,
@@ -183,6 +185,7 @@ impl Plan {
         rates.draw_snapshots(&mut Random::named(seed, "snapshots", 0));
         rates.draw_work(&mut Random::named(seed, "work", 0));
         rates.draw_apply_cost(&mut Random::named(seed, "apply cost", 0));
+        rates.draw_job_entries(&mut Random::named(seed, "job entries", 0));
         rates.draw_slowness(&mut Random::named(seed, "slowness", 0));
         rates.draw_forwarding(&mut Random::named(seed, "forwarding", 0));
         rates.runs = rate(&mut Random::named(seed, "runs", 0), 100);
@@ -258,6 +261,7 @@ impl Rates {
             prepare: slow(random, 40_000),
             apply: slow(random, 3_000),
             apply_cost: 0,
+            job_entries: 0,
             proposals: proposals.start.max(rarest)..proposals.end.max(rarest * 2),
             clock_ppm: if random.chance(500) { 20_000 } else { 0 },
             snapshot_every: 0,
@@ -305,6 +309,12 @@ impl Rates {
         }
     }
 
+    fn draw_job_entries(&mut self, random: &mut Random) {
+        if self.apply_cost == 0 && random.chance(400) {
+            self.job_entries = random.within(&(1..4));
+        }
+    }
+
     /// Most of these costs are more than the clients' pace allows, so that the leader is overloaded.
     fn draw_apply_cost(&mut self, random: &mut Random) {
         if random.chance(250) {
@@ -331,6 +341,7 @@ impl Rates {
         self.prepare = 50..5_000;
         self.apply = 10..200;
         self.apply_cost = 0;
+        self.job_entries = 0;
         self.snapshots = 50..1_000;
         self.proposals = 10_000..30_000;
     }
@@ -514,7 +525,7 @@ impl fmt::Display for Strike {
 }
 
 /// All rates that are single numbers, by name.
-pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 16] {
+pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 17] {
     let links = &mut rates.links;
     [
         (FaultKind::Drop.name(), &mut links.drop),
@@ -526,6 +537,7 @@ pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 16] {
         (FaultKind::Full.name(), &mut links.full),
         (FaultKind::ClockRate.name(), &mut rates.clock_ppm),
         ("apply-cost", &mut rates.apply_cost),
+        ("job-entries", &mut rates.job_entries),
         ("snapshot-every", &mut rates.snapshot_every),
         ("hand-over-when-slow", &mut rates.hand_over_when_slow),
         ("slow-leader", &mut rates.slow_leader),

@@ -3,7 +3,7 @@
 //! The bytes of a run of one are its item. In a longer run, each item follows its length in two bytes, little-endian.
 //! No bytes at all stand for any number of empty items. The holder of the bytes knows the count.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 
 /// The most items of a run.
 pub(crate) const MAX_COUNT: usize = 256;
@@ -11,7 +11,8 @@ pub(crate) const MAX_COUNT: usize = 256;
 const MAX_BYTES: usize = 32 << 10;
 /// A longer item travels alone, since copying it would cost more than its bookkeeping.
 const MAX_ITEM: usize = 2 << 10;
-const PREFIX: usize = size_of::<u16>();
+/// Bytes of the length before each item.
+pub(crate) const PREFIX: usize = size_of::<u16>();
 
 /// Builds the bytes of a run.
 #[derive(Debug, Default)]
@@ -39,8 +40,7 @@ impl Packer {
     #[inline]
     pub(crate) fn push(&mut self, item: &[u8]) {
         debug_assert!(self.has_room(item));
-        self.bytes.put_u16_le(item.len() as u16);
-        self.bytes.extend_from_slice(item);
+        push_item(&mut self.bytes, item);
         self.count += 1;
     }
 
@@ -54,24 +54,33 @@ impl Packer {
 }
 
 /// Whether an item may share a run with others.
+#[inline]
 pub(crate) fn is_short(item: &[u8]) -> bool {
     item.len() <= MAX_ITEM
 }
 
+/// Appends a [short](is_short) item with its length.
 #[inline]
-fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn push_item(bytes: &mut Vec<u8>, item: &[u8]) {
+    bytes.extend_from_slice(&(item.len() as u16).to_le_bytes());
+    bytes.extend_from_slice(item);
+}
+
+/// Takes an item with its length off the front. `None` if it is cut off.
+#[inline]
+pub(crate) fn take_item<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = rest.try_get_u16_le().ok()?;
     rest.split_off(..usize::from(len))
 }
 
 /// Whether bytes from a peer are exactly `count` items, within the limit.
 pub(crate) fn is_valid(mut bytes: &[u8], count: usize) -> bool {
-    count == 1 || (bytes.len() <= MAX_BYTES && (0..count).all(|_| take(&mut bytes).is_some()) && bytes.is_empty())
+    count == 1 || (bytes.len() <= MAX_BYTES && (0..count).all(|_| take_item(&mut bytes).is_some()) && bytes.is_empty())
 }
 
 #[inline]
 pub(crate) fn items(mut bytes: &[u8], count: usize) -> impl Iterator<Item = &[u8]> {
-    (0..count).map(move |_| if count == 1 { bytes } else { take(&mut bytes).unwrap_or_default() })
+    (0..count).map(move |_| if count == 1 { bytes } else { take_item(&mut bytes).unwrap_or_default() })
 }
 
 /// Removes the first `front` of `count` items, and returns them as a run.

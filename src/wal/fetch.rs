@@ -8,9 +8,10 @@ use zerocopy::FromBytes;
 
 use super::ReadError;
 use super::io::{Event, Files, Medium, MediumEvent};
+use super::layout::segment_name;
 use super::log::{Fetch, LogStorage, Segment};
-use super::read::{RUN_BYTES, Runs, Source, read, read_from};
-use crate::entry::EntryHeader;
+use super::read::{Piece, RUN_BYTES, Runs, Source, read, read_from};
+use crate::entry::{EntryHeader, FrameError, cut};
 use crate::types::{LogIndex, Micros};
 
 /// The part of a file that one fetch covers. Small batches lie far apart, so their bytes alone would not bound its
@@ -49,9 +50,12 @@ impl<M: Medium> LogStorage<M> {
         };
 
         let mut rest = Bytes::new();
-        let found = result.map(|frames| {
+        let found = result.and_then(|frames| {
             rest = frames;
-            split_runs(&mut rest, first, last, max_bytes)
+            split_runs(&mut rest, first, last, max_bytes).map_err(|_| {
+                let file = format!("{} in {}", segment_name(fetch.segment), self.files.place());
+                ReadError::Damaged { file, offset: 0, index: first }
+            })
         });
 
         // Frames that this read has left over are kept for the reader's next one.
@@ -214,21 +218,19 @@ fn read_ahead(files: &impl Files, segment: &Segment, first: LogIndex, last: LogI
     }
 }
 
-/// Takes entries `first..=last` off verified frames, as many as fit into `max_bytes`, but at least one.
-fn split_runs(frames: &mut Bytes, first: LogIndex, last: LogIndex, max_bytes: usize) -> Runs {
-    let mut found = Runs { last: first - 1, ..Runs::default() };
-    let mut run = 0;
-    while found.last < last
-        && let Ok((header, _)) = EntryHeader::read_from_prefix(&frames[run..])
-        && (found.bytes == 0 || found.bytes + header.frame_len() <= max_bytes)
-    {
-        if run > 0 && run + header.frame_len() > RUN_BYTES {
-            found.runs.push(frames.split_to(std::mem::take(&mut run)));
-        }
-        run += header.frame_len();
-        found.bytes += header.frame_len();
-        found.last += 1;
+/// Takes entries off verified frames that begin at `first`, as a read would.
+fn split_runs(frames: &mut Bytes, first: LogIndex, last: LogIndex, max_bytes: usize) -> Result<Runs, FrameError> {
+    if EntryHeader::read_from_prefix(&frames[..]).is_ok_and(|(header, _)| header.end() > last + 1) {
+        // The next read fetches the rest again.
+        *frames = cut(&frames[..], first..=last)?;
     }
-    found.runs.push(frames.split_to(run));
-    found
+
+    let mut found = Runs { last: first - 1, ..Runs::default() };
+    loop {
+        let left = max_bytes.saturating_sub(found.bytes).min(RUN_BYTES);
+        match Piece::split_from(frames, last, left, found.bytes == 0) {
+            Some(piece) => found.push(piece),
+            None => return Ok(found),
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Finds the offset of an entry in a segment.
 //!
-//! The index keeps the position of each batch and of every 32nd entry. A lookup steps from there over at most
-//! 31 frames.
+//! The index keeps the position of each batch, and of the frame of every 32nd entry. A lookup steps from there over at
+//! most 31 frames.
 
 use crate::types::LogIndex;
 
@@ -11,7 +11,7 @@ const STRIDE: u64 = 32;
 /// The end of a truncated batch, which only its frames tell.
 const UNKNOWN_END: u32 = u32::MAX;
 
-/// The offset at which an entry begins.
+/// The offset at which the frame of an entry begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) index: LogIndex,
@@ -40,6 +40,8 @@ pub(crate) struct SegmentIndex {
     batches: Vec<BatchSpan>,
     mark_first: LogIndex,
     marks: Vec<u32>,
+    /// Whether any frame is packed, so that offsets do not tell what a read costs.
+    pub(crate) has_packed: bool,
 }
 
 impl SegmentIndex {
@@ -60,18 +62,21 @@ impl SegmentIndex {
         }
     }
 
-    /// Adds the next entry to the open batch.
+    /// Adds the next frame to the open batch. It has `count` entries from `first` on.
     #[inline]
-    pub(crate) fn push(&mut self, index: LogIndex, at: u32, len: u32) {
+    pub(crate) fn push(&mut self, first: LogIndex, count: u16, at: u32, len: u32) {
         if let Some(batch) = self.batches.last_mut() {
             batch.end = at + len;
-            batch.count += 1;
+            batch.count += u32::from(count);
         }
-        if index.is_multiple_of(STRIDE) {
+
+        let mut marked = first.next_multiple_of(STRIDE);
+        while marked - first < u64::from(count) {
             if self.marks.is_empty() {
-                self.mark_first = index;
+                self.mark_first = marked;
             }
             self.marks.push(at);
+            marked += STRIDE;
         }
     }
 
@@ -124,10 +129,10 @@ impl SegmentIndex {
         let after = self.batches.partition_point(|batch| batch.first <= first);
         let rest = &self.batches[after.saturating_sub(1)..];
         let count = rest.partition_point(|batch| batch.start - rest[0].start < bytes && wanted(batch.start));
-        Self { batches: rest[..count].to_vec(), mark_first: self.mark_first, marks: self.marks.clone() }
+        Self { batches: rest[..count].to_vec(), marks: self.marks.clone(), ..*self }
     }
 
-    /// Drops `from` and everything after it.
+    /// Drops `from` and everything after it. A run may keep only its front.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let keep = self.batches.partition_point(|batch| batch.first < from);
         self.batches.truncate(keep);
@@ -161,7 +166,7 @@ mod tests {
         for (first, count) in [(10, 5), (15, 100), (115, 1)] {
             index.open_batch(first, at);
             for nth in 0..count {
-                index.push(first + nth, at, 40);
+                index.push(first + nth, 1, at, 40);
                 at += 40;
             }
             at = at.next_multiple_of(4096) + 64;
@@ -200,7 +205,7 @@ mod tests {
             }
             index.open_batch(from, 60_000);
             for nth in 0..70 {
-                index.push(from + nth, 60_000 + nth as u32 * 40, 40);
+                index.push(from + nth, 1, 60_000 + nth as u32 * 40, 40);
             }
             for nth in 0..70 {
                 assert_eq!(offset_of(&index, from + nth), Some(60_000 + nth as u32 * 40));

@@ -11,7 +11,7 @@ use super::io::Files;
 use super::layout::{BatchKind, Lsn, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, SegmentHeader, parse_name};
 use super::scan::{self, Batch, Cursor, LiveSegment, Reader};
 use super::{OpenError, meta};
-use crate::entry::{entries_in, frame_len};
+use crate::entry::{entries_in, frames_in, unpack};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex};
 
 /// One record of a log's files.
@@ -119,6 +119,7 @@ pub struct EntryItem<'a> {
     pub term: u64,
     pub kind: &'static str,
     pub time_us: u64,
+    /// That of its frame, which the commands of a run share.
     pub offset: u32,
     pub bytes: usize,
     /// Not part of the JSON form, since the caller decides how to show it.
@@ -358,20 +359,27 @@ impl<F: Files> Dump<'_, '_, F> {
             behind_damage,
         }))?;
 
-        let mut at = batch.body().start;
-        for entry in entries_in(body).flatten() {
-            if self.indexes.contains(&entry.id.index) {
-                self.emit_item(Item::Entry(EntryItem {
-                    index: entry.id.index,
-                    term: entry.id.term,
-                    kind: kind_word(entry.kind),
-                    time_us: entry.time_us,
-                    offset: at as u32,
-                    bytes: entry.payload.len(),
-                    payload: entry.payload,
-                }))?;
+        let start = batch.body().start;
+        let mut at = start;
+        for (frame, _) in frames_in(body).flatten() {
+            let mut bytes = &body[at - start..][..frame.frame_len()];
+            let unpacked = frame.is_packed().then(|| unpack(bytes.to_vec().into()));
+            bytes = unpacked.as_deref().unwrap_or(bytes);
+            for entry in entries_in(bytes).flatten() {
+                if self.indexes.contains(&entry.id.index) {
+                    let payload = entry.whole_payload();
+                    self.emit_item(Item::Entry(EntryItem {
+                        index: entry.id.index,
+                        term: entry.id.term,
+                        kind: kind_word(entry.kind),
+                        time_us: entry.time_us,
+                        offset: at as u32,
+                        bytes: payload.len(),
+                        payload: &payload,
+                    }))?;
+                }
             }
-            at += frame_len(entry.payload.len());
+            at += frame.frame_len();
         }
         Ok(())
     }

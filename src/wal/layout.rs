@@ -7,6 +7,8 @@ use crate::types::{ClusterId, HardState, Incarnation, LogId, LogIndex, ReplicaId
 
 /// Format version of all files of a log.
 pub(crate) const VERSION: u16 = 1;
+/// META's version once the log may have runs. A release that does not know their frame would drop it as a torn tail.
+pub(crate) const META_WITH_RUNS: u16 = 2;
 pub(crate) const META_FILE: &str = "META";
 pub(crate) const HINT_FILE: &str = "HINT";
 /// The folder of the history, within the directory of the log.
@@ -86,16 +88,16 @@ pub(crate) enum Record<T> {
     Damaged,
 }
 
-fn seal<T: FromBytes + IntoBytes>(mut record: T, magic: [u8; MAGIC]) -> T {
+fn seal<T: FromBytes + IntoBytes>(mut record: T, magic: [u8; MAGIC], version: u16) -> T {
     let bytes = record.as_mut_bytes();
     bytes[..MAGIC].copy_from_slice(&magic);
-    bytes[CHECKED..CHECKED + 2].copy_from_slice(&VERSION.to_le_bytes());
+    bytes[CHECKED..CHECKED + 2].copy_from_slice(&version.to_le_bytes());
     let crc = crc32fast::hash(&bytes[CHECKED..]);
     bytes[MAGIC..CHECKED].copy_from_slice(&crc.to_le_bytes());
     record
 }
 
-fn parse<T: FromBytes + IntoBytes + Immutable>(bytes: &[u8], magic: [u8; MAGIC]) -> Record<T> {
+fn parse<T: FromBytes + IntoBytes + Immutable>(bytes: &[u8], magic: [u8; MAGIC], newest: u16) -> Record<T> {
     let Ok((record, _)) = T::read_from_prefix(bytes) else {
         return Record::Damaged;
     };
@@ -104,7 +106,7 @@ fn parse<T: FromBytes + IntoBytes + Immutable>(bytes: &[u8], magic: [u8; MAGIC])
         return Record::Damaged;
     }
     match u16::from_le_bytes([checked[0], checked[1]]) {
-        VERSION => Record::Valid(record),
+        version if (VERSION..=newest).contains(&version) => Record::Valid(record),
         version => Record::Newer(version),
     }
 }
@@ -166,11 +168,21 @@ impl MetaSlot {
 
     /// The bytes of a whole slot, checksum included.
     pub(crate) fn to_bytes(self) -> [u8; META_SLOT] {
-        slot(&seal(self, META_MAGIC))
+        slot(&seal(self, META_MAGIC, self.version.get().max(VERSION)))
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Record<Self> {
-        parse(bytes, META_MAGIC)
+        parse(bytes, META_MAGIC, META_WITH_RUNS)
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn has_runs(&self) -> bool {
+        self.version.get() == META_WITH_RUNS
+    }
+
+    /// Records that the log has runs. Returns whether that is new.
+    pub(crate) fn note_runs(&mut self) -> bool {
+        std::mem::replace(&mut self.version, U16::new(META_WITH_RUNS)).get() != META_WITH_RUNS
     }
 
     pub(crate) fn hard_state(&self) -> HardState {
@@ -269,12 +281,12 @@ impl HintRecord {
     }
 
     pub(crate) fn to_bytes(self) -> [u8; META_SLOT] {
-        slot(&seal(self, HINT_MAGIC))
+        slot(&seal(self, HINT_MAGIC, VERSION))
     }
 
     /// `None` if the record is damaged, of another version or of another log.
     pub(crate) fn parse(bytes: &[u8], log_id: &[u8; 16]) -> Option<Self> {
-        match parse::<Self>(bytes, HINT_MAGIC) {
+        match parse::<Self>(bytes, HINT_MAGIC, VERSION) {
             Record::Valid(hint) if hint.log_id == *log_id => Some(hint),
             _ => None,
         }
@@ -323,12 +335,12 @@ impl SegmentHeader {
 
     /// The header with its checksum.
     pub(crate) fn sealed(self) -> Self {
-        seal(self, SEGMENT_MAGIC)
+        seal(self, SEGMENT_MAGIC, VERSION)
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Record<Self> {
         let is_unit = |unit: u32| unit.is_power_of_two() && (MIN_UNIT..=MAX_UNIT).contains(&unit);
-        match parse::<Self>(bytes, SEGMENT_MAGIC) {
+        match parse::<Self>(bytes, SEGMENT_MAGIC, VERSION) {
             Record::Valid(header) if !is_unit(header.unit.get()) => Record::Damaged,
             record => record,
         }

@@ -13,7 +13,7 @@ use super::io::{DiskRoom, FreeSegment, Medium, PreparedSegment};
 use super::layout::{Lsn, MetaSlot, SegmentHeader, segment_name};
 use super::mapping::{Mapping, Pages, Writer};
 use super::{LogCounters, LogOptions};
-use crate::entry::frame_len;
+use crate::entry::{Sealer, frame_len};
 use crate::types::{Entry, HardState, Incarnation, LogId, LogIndex, Micros, TermRuns, WriteId};
 
 /// One live segment.
@@ -143,8 +143,9 @@ pub(super) struct OpenBatch {
     pub(super) at: u32,
     pub(super) first: LogIndex,
     pub(super) truncates: bool,
+    /// Its entries, of which a frame may have many.
     pub(super) count: u32,
-    /// The entries' checksums. One hash over all of them is several times faster than four bytes at a
+    /// The frames' checksums. One hash over all of them is several times faster than four bytes at a
     /// time.
     pub(super) crcs: Vec<u8>,
 }
@@ -284,6 +285,7 @@ pub struct LogStorage<M: Medium> {
     pub(super) commit: LogIndex,
     /// Buffer for the checksums of the open batch.
     pub(super) crcs: Vec<u8>,
+    pub(super) sealer: Sealer,
     pub(super) terms: TermRuns,
     pub(super) last_time_us: Micros,
     pub(super) recovered_configurations: Vec<Entry>,
@@ -339,6 +341,12 @@ impl<M: Medium> LogStorage<M> {
     /// older copy.
     pub fn meta_seq(&self) -> u64 {
         self.meta.seq.get()
+    }
+
+    /// Whether the log has ever held a frame of many commands.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn has_runs(&self) -> bool {
+        self.meta.has_runs()
     }
 
     /// Whether the log is open for the first time.

@@ -4,7 +4,7 @@ use std::io;
 
 use super::OpenError;
 use super::io::{Files, Medium};
-use super::layout::{HINT_FILE, HintRecord, META_FILE, META_SLOT, META_STRIDE, MetaSlot, Record, VERSION};
+use super::layout::{HINT_FILE, HintRecord, META_FILE, META_SLOT, META_STRIDE, META_WITH_RUNS, MetaSlot, Record};
 use super::log::LogStorage;
 use super::scan::{io_error, is_segment};
 
@@ -53,7 +53,8 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
             Record::Valid(_) => {}
             Record::Damaged => trouble.push(format!("slot {nth} has a wrong checksum")),
             Record::Newer(found) => {
-                return Err(OpenError::Version { file: format!("META in {}", files.place()), found, known: VERSION });
+                let file = format!("META in {}", files.place());
+                return Err(OpenError::Version { file, found, known: META_WITH_RUNS });
             }
         }
     }

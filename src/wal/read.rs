@@ -1,4 +1,7 @@
-//! Reads of entries: runs of whole frames, without a copy if their segment is mapped.
+//! Reads of entries: pieces of whole frames, without a copy if their segment is mapped.
+//!
+//! A frame of many commands is cut only if it is the first of a read. Otherwise the read ends before a frame that
+//! reaches beyond its last entry, so that a reader with a limit on entries stays at the ends of frames.
 
 use std::cmp::{max_by_key, min_by_key};
 use std::collections::VecDeque;
@@ -11,7 +14,7 @@ use super::ReadError;
 use super::index::{BatchSpan, Position};
 use super::io::{Files, Medium};
 use super::log::{LogStorage, Segment};
-use crate::entry::{EntryHeader, FRAME_HEADER, verify_frame};
+use crate::entry::{EntryHeader, FRAME_HEADER, cut, frames_in, unpacked_len, verify_frame};
 use crate::types::{LogIndex, Micros};
 
 /// Largest run, unless a single entry is larger.
@@ -24,12 +27,47 @@ pub struct Runs {
     pub runs: Vec<Bytes>,
     /// Index of the last entry; one below the requested first if there is none.
     pub last: LogIndex,
-    /// Bytes of all runs.
+    /// Bytes of all runs, once they are unpacked.
     pub bytes: usize,
 }
 
+/// Whole frames that lie next to each other.
+pub(super) struct Piece {
+    frames: Bytes,
+    last: LogIndex,
+    /// Its bytes, once it is unpacked.
+    bytes: usize,
+}
+
+impl Piece {
+    /// Takes the frames that end by `last` and fit into `max_bytes` off the front. The first may be longer if it `must`.
+    pub(super) fn split_from(frames: &mut Bytes, last: LogIndex, max_bytes: usize, must: bool) -> Option<Self> {
+        let mut stored = 0;
+        let mut bytes = 0;
+        let mut reached = None;
+        for (header, payload) in frames_in(frames).flatten() {
+            let with_frame = bytes + unpacked_len(header, payload);
+            if header.end() - 1 > last || (with_frame > max_bytes && (bytes > 0 || !must)) {
+                break;
+            }
+            stored += header.frame_len();
+            bytes = with_frame;
+            reached = Some(header.end() - 1);
+        }
+        reached.map(|last| Self { frames: frames.split_to(stored), last, bytes })
+    }
+}
+
+impl Runs {
+    pub(super) fn push(&mut self, piece: Piece) {
+        self.runs.push(piece.frames);
+        self.last = piece.last;
+        self.bytes += piece.bytes;
+    }
+}
+
 impl<M: Medium> LogStorage<M> {
-    /// Reads entries `first..=last`, as many as fit into `max_bytes`, but at least one.
+    /// Reads entries from `first` on, at most up to `last` and within `max_bytes`, but at least one.
     ///
     /// The newest entries are mapped. Older ones are read from their files, which may block, and verified.
     ///
@@ -55,7 +93,7 @@ impl<M: Medium> LogStorage<M> {
         let Some(batch) = find(&*self.files, &self.segments, index) else {
             return Ok(None);
         };
-        let position = batch.walk(batch.near, |position, _| position.index < index)?;
+        let position = batch.walk(batch.near, |_, next| next.index <= index)?;
         Ok(Some(batch.header_at(position)?.time_us()))
     }
 
@@ -114,12 +152,10 @@ pub(super) fn read_from<F: Files>(
         }
 
         let left = max_bytes - found.bytes;
-        let Some((run, upto)) = batch.run(index, last, left, found.bytes == 0)? else {
+        let Some(piece) = batch.run(index, last, left, found.bytes == 0)? else {
             break;
         };
-        found.bytes += run.len();
-        found.last = upto;
-        found.runs.push(run);
+        found.push(piece);
     }
     Ok(found)
 }
@@ -155,22 +191,21 @@ impl<'a, F: Files> BatchReader<'a, F> {
     }
 
     /// One run from `index` on, of at most `left` bytes, or of one larger entry if `must`.
-    fn run(
-        &self,
-        index: LogIndex,
-        last: LogIndex,
-        left: usize,
-        must: bool,
-    ) -> Result<Option<(Bytes, LogIndex)>, ReadError> {
-        let begin = self.walk(self.near, |position, _| position.index < index)?;
-        let cap = begin.at.saturating_add(left.min(RUN_BYTES) as u32);
-        let mut end = if self.batch.last() <= last && self.batch.end <= cap {
+    fn run(&self, index: LogIndex, last: LogIndex, left: usize, must: bool) -> Result<Option<Piece>, ReadError> {
+        let last = last.min(self.batch.last());
+        let begin = self.walk(self.near, |_, next| next.index <= index)?;
+        let max_bytes = left.min(RUN_BYTES);
+        let cap = begin.at.saturating_add(max_bytes as u32);
+        let mut end = if begin.index < index {
+            begin
+        } else if self.batch.last() == last && self.batch.end <= cap {
             Position { index: self.batch.last() + 1, at: self.batch.end }
         } else {
             let near = self.near_end(begin, last, cap);
-            self.walk(near, |position, next| position.index <= last && next <= cap)?
+            self.walk(near, |_, next| next.index <= last + 1 && next.at <= cap)?
         };
 
+        // The first frame is too long, or only a part of it is wanted.
         if end.at == begin.at {
             if !must {
                 return Ok(None);
@@ -178,33 +213,43 @@ impl<'a, F: Files> BatchReader<'a, F> {
             end = self.walk(begin, |position, _| position.at == begin.at)?;
         }
 
-        let run = self.bytes_of(begin, end.at)?;
-        Ok(Some((run, end.index - 1)))
+        let mut frames = self.bytes_of(begin, end.at)?;
+        let last = last.min(end.index - 1);
+        if begin.index < index || last < end.index - 1 {
+            frames = cut(&frames, index..=last).map_err(|_| self.damaged(begin))?;
+        } else if self.segment.index.has_packed {
+            return Ok(Piece::split_from(&mut frames, last, max_bytes, must));
+        }
+        Ok(Some(Piece { bytes: frames.len(), frames, last }))
     }
 
     /// The last known position before the end of the run that starts at `begin`.
     fn near_end(&self, begin: Position, last: LogIndex, cap: u32) -> Position {
         let index = &self.segment.index;
         let by_bytes = index.last_mark_below(&self.batch, cap);
-        let by_index = index.seek(last.min(self.batch.last())).map_or(by_bytes, |found| found.1);
+        let by_index = index.seek(last).map_or(by_bytes, |found| found.1);
         let near = min_by_key(by_bytes, by_index, |position| position.index);
         max_by_key(near, begin, |position| position.index)
     }
 
-    /// Steps from frame to frame while `go(position, end of its frame)` is true, up to the end of the batch.
-    fn walk(&self, from: Position, go: impl Fn(Position, u32) -> bool) -> Result<Position, ReadError> {
+    /// Steps from frame to frame while `go(start of the frame, start of the next)` is true, up to the end of the batch.
+    /// It returns the start of a frame, even if `from` names a later entry of its frame.
+    fn walk(&self, from: Position, go: impl Fn(Position, Position) -> bool) -> Result<Position, ReadError> {
         let mut position = from;
         // Truncated frames may follow the last entry.
         while position.index <= self.batch.last() {
             let header = self.header_at(position)?;
             let next = position.at as u64 + header.frame_len() as u64;
-            if header.id().index != position.index || next > u64::from(self.batch.end) {
+            if !header.covers(position.index) || next > u64::from(self.batch.end) {
                 return Err(self.damaged(position));
             }
-            if !go(position, next as u32) {
+
+            position.index = header.id().index;
+            let next = Position { index: header.end(), at: next as u32 };
+            if !go(position, next) {
                 break;
             }
-            position = Position { index: position.index + 1, at: next as u32 };
+            position = next;
         }
         Ok(position)
     }
@@ -236,7 +281,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
             let rest = &bytes[position.at as usize - span.start..];
             match verify_frame(rest, rest.len()) {
                 Ok(header) if header.id().index == position.index => {
-                    position.index += 1;
+                    position.index = header.end();
                     position.at += header.frame_len() as u32;
                 }
                 _ => return Err(self.damaged(position)),

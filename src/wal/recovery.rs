@@ -16,6 +16,7 @@ use super::replay::{Recovered, Replayer};
 use super::rewrite::Recovery;
 use super::scan::{self, Listing};
 use super::{LogCounters, OpenError, ReadError, meta};
+use crate::entry::Sealer;
 use crate::types::{ClusterId, Incarnation};
 
 impl<M: Medium> LogStorage<M> {
@@ -112,6 +113,7 @@ impl<M: Medium> LogStorage<M> {
             commit: contents.commit,
             tails: VecDeque::from([tail]),
             crcs: Vec::new(),
+            sealer: Sealer::default(),
             last_time_us: 0,
             recovered_configurations: contents.configurations,
             flight: None,
@@ -200,6 +202,10 @@ impl<F: Files> Recovery<'_, F> {
     fn finish_meta(&mut self, recovered: &Recovered) -> Result<u32, OpenError> {
         let told = self.meta.election_timeout_ms.get();
         self.meta.raise_term(recovered.contents.last().term);
+        // A run can outlast a crash without the update of META that precedes its sync.
+        if recovered.contents.has_runs {
+            self.meta.note_runs();
+        }
         self.meta.clean_end = 0.into();
         self.meta.boot_id = self.files.boot_id().unwrap_or_default();
         self.meta.election_timeout_ms = told.max(self.options.election_timeout_min_ms).into();

@@ -272,8 +272,8 @@ impl Losses {
         let mut rest = body;
         while let Ok(entry) = verify_frame(rest, rest.len()) {
             let id = entry.id();
-            self.entries += 1;
-            self.last = self.last.max(id.index);
+            self.entries += u64::from(entry.count());
+            self.last = self.last.max(entry.end() - 1);
             let (low, high) = self.terms.unwrap_or((id.term, id.term));
             self.terms = Some((low.min(id.term), high.max(id.term)));
             rest = rest.get(entry.frame_len()..).unwrap_or_default();

@@ -12,7 +12,7 @@ use super::layout::{
     looks_closed, parse_name,
 };
 use super::{Damage, OpenError};
-use crate::entry::{entries_in, frame_len, verify_frame};
+use crate::entry::{frames_in, verify_frame};
 use crate::types::{Entry, EntryKind, LogId, LogIndex, TermRuns};
 
 /// Bytes read at once.
@@ -273,18 +273,20 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
 
     let mut crcs = crc32fast::Hasher::new();
     let mut rest = body;
-    for _ in 0..header.entry_count.get() {
+    let mut count = 0;
+    while count < u64::from(header.entry_count.get()) {
         let entry = verify_frame(rest, rest.len())?;
         let id = entry.id();
         if id.index != last.index + 1 || id.term < last.term {
             return Err(BatchError::Order { id, last });
         }
         crcs.update(&entry.crc().to_le_bytes());
-        last = id;
+        count += u64::from(entry.count());
+        last = LogId::new(id.term, entry.end() - 1);
         rest = rest.get(entry.frame_len()..).unwrap_or_default();
     }
 
-    if !rest.is_empty() {
+    if !rest.is_empty() || count != u64::from(header.entry_count.get()) {
         return Err(BatchError::LeftOver);
     }
     // The checksum of an empty body is 0.
@@ -374,6 +376,8 @@ pub(crate) struct LogContents {
     pub(crate) terms: TermRuns,
     pub(crate) configurations: Vec<Entry>,
     pub(crate) commit: LogIndex,
+    /// Whether any of the frames is a run.
+    pub(crate) has_runs: bool,
 }
 
 impl LogContents {
@@ -412,18 +416,17 @@ impl LogContents {
         };
         let mut at = batch.body().start as u32;
         index.open_batch(first, at);
-        for entry in entries_in(body).flatten() {
-            let len = frame_len(entry.payload.len()) as u32;
-            index.push(entry.id.index, at, len);
+        for (frame, payload) in frames_in(body).flatten() {
+            let id = frame.id();
+            let len = frame.frame_len() as u32;
+            index.push(id.index, frame.count(), at, len);
+            index.has_packed |= frame.is_packed();
             at += len;
-            self.terms.append(entry.id.term, 1);
-            if entry.kind == EntryKind::Configuration {
-                self.configurations.push(Entry {
-                    id: entry.id,
-                    kind: entry.kind,
-                    time_us: entry.time_us,
-                    payload: Bytes::copy_from_slice(entry.payload),
-                });
+            self.terms.append(id.term, frame.count().into());
+            self.has_runs |= frame.is_run();
+            if let Ok(kind @ EntryKind::Configuration) = frame.kind() {
+                let payload = Bytes::copy_from_slice(payload);
+                self.configurations.push(Entry { id, kind, time_us: frame.time_us(), payload });
             }
         }
     }

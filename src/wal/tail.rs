@@ -95,6 +95,7 @@ impl<M: Medium> LogStorage<M> {
     #[inline]
     pub(super) fn put_frame(&mut self, header: &EntryHeader, fill: impl FnOnce(&mut Writer, usize)) {
         let id = header.id();
+        let count = header.count();
         let len = header.frame_len() as u32;
         let tail = self.tail();
         let at = tail.at;
@@ -102,16 +103,19 @@ impl<M: Medium> LogStorage<M> {
         tail.at = at + len;
 
         if let Some(open) = &mut tail.open {
-            open.count += 1;
+            open.count += u32::from(count);
             open.crcs.extend_from_slice(&header.crc().to_le_bytes());
         }
         if let Some(segment) = self.segments.back_mut() {
-            segment.index.push(id.index, at, len);
+            segment.index.push(id.index, count, at, len);
+            segment.index.has_packed |= header.is_packed();
         }
 
-        self.terms.append(id.term, 1);
+        // A sync writes META before the log.
+        self.meta_dirty |= header.is_run() && self.meta.note_runs();
+        self.terms.append(id.term, count.into());
         self.last_time_us = header.time_us();
-        self.counters.entries += 1;
+        self.counters.entries += u64::from(count);
         self.counters.entry_bytes += u64::from(len);
     }
 

@@ -6,7 +6,7 @@ use super::WriteError;
 use super::io::{Files, Medium};
 use super::log::LogStorage;
 use super::options::{OWN_ENTRIES, RESERVE};
-use crate::entry::{Chunks, EntryBatch, EntryHeader, frame_len};
+use crate::entry::{Chunks, EntryBatch, frame_len};
 use crate::types::{
     EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term, WriteId, run,
 };
@@ -140,6 +140,12 @@ impl<M: Medium> LogStorage<M> {
         Ok(())
     }
 
+    /// Lets consecutive commands of a write share a frame from now on, which is compressed if the log `packs`. A write
+    /// still needs the room for a frame of each. Releases before feature level 5 cannot open a log that has a run.
+    pub(crate) fn allow_runs(&mut self, packs: bool) {
+        self.sealer.allow_runs(self.options.max_entry_bytes, packs);
+    }
+
     pub(super) fn note_write(&mut self, id: WriteId, now: Micros) {
         self.newest_write = id;
         if let Some(tail) = self.tails.back_mut() {
@@ -231,24 +237,25 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn append_entries(&mut self, term: Term, entries: &[NewEntry]) {
-        let mut index = self.last().index;
-        for entry in entries {
-            let time_us = entry.time_us.max(self.last_time_us);
-            for payload in entry.payloads() {
-                index += 1;
-                let header = EntryHeader::seal(LogId::new(term, index), entry.kind, time_us, payload);
-                self.reserve_frame(header.frame_len());
-                self.put_frame(&header, |writer, at| {
-                    writer.put_frame(at, &zerocopy::transmute!(header), payload);
-                });
-            }
-        }
+        let mut time_us = self.last_time_us;
+        let unsealed = entries.iter().flat_map(|entry| {
+            time_us = entry.time_us.max(time_us);
+            let time_us = time_us;
+            entry.payloads().map(move |payload| (entry.kind, time_us, payload))
+        });
+
+        let mut sealer = std::mem::take(&mut self.sealer);
+        sealer.seal(LogId::new(term, self.last().index + 1), unsealed, |header, payload| {
+            self.reserve_frame(header.frame_len());
+            self.put_frame(&header, |writer, at| writer.put_frame(at, &zerocopy::transmute!(header), payload));
+        });
+        self.sealer = sealer;
     }
 
     /// Copies frames whose chunks may end anywhere.
     fn append_frames(&mut self, batch: &EntryBatch) {
         let mut source = Chunks::new(batch.chunks());
-        for _ in 0..batch.count() {
+        while !batch.is_empty() && self.last().index < batch.last_index() {
             let header = source.header();
             self.reserve_frame(header.frame_len());
             self.put_frame(&header, |writer, mut at| {

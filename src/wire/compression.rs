@@ -42,10 +42,18 @@ pub(crate) struct Compressor {
     scratch: Vec<u8>,
 }
 
+/// The frames of a block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Span {
+    entries: u64,
+    len: usize,
+    /// All of them are packed runs, which are not compressed again. Otherwise none is.
+    is_packed: bool,
+}
+
 #[derive(Clone, Debug)]
 struct Block {
-    entries: u64,
-    plain_len: usize,
+    span: Span,
     /// The block's lengths and its LZ4 data, or only its lengths if it does not shrink.
     encoded: Bytes,
 }
@@ -101,21 +109,23 @@ impl Compressor {
         body.iter().for_each(|run| rest.feed(run.clone()));
         let mut index = append.prev.index + 1;
         while rest.len() > 0 {
-            let kept = self.blocks.get(&index);
-            if let Some(block) = kept.filter(|block| block.plain_len <= rest.len()) {
-                block.write(&rest.take(block.plain_len), &mut out);
-                index += block.entries;
+            // A run may have been cut for only one of the peers.
+            let is_same = |block: &&Block| next_block(&rest, block.span.entries) == Some(block.span);
+            if let Some(block) = self.blocks.get(&index).filter(is_same) {
+                block.write(&rest.take(block.span.len), &mut out);
+                index += block.span.entries;
                 continue;
             }
 
             let next_kept = self.blocks.range(index + 1..).next();
             let most = next_kept.map_or(u64::MAX, |(first, _)| first - index);
-            let (entries, plain_len) = next_block(&rest, most)?;
-            let plain = rest.take(plain_len);
-            let block = Block { entries, plain_len, encoded: self.encode(&plain) };
+            let span = next_block(&rest, most)?;
+            let plain = rest.take(span.len);
+            let encoded = if span.is_packed { block_of(span.len, &[]) } else { self.encode(&plain) };
+            let block = Block { span, encoded };
             block.write(&plain, &mut out);
             self.keep(index, block);
-            index += entries;
+            index += span.entries;
         }
 
         (length(&out) < length(body)).then_some(out)
@@ -144,33 +154,34 @@ impl Compressor {
 
         let len = compress_into(plain, &mut self.scratch).ok();
         let len = len.filter(|len| len + size_of::<BlockPart>() < plain.len());
-
-        let part = BlockPart {
-            plain_len: U32::new(plain.len() as u32),
-            stored_len: U32::new(len.unwrap_or(plain.len()) as u32),
-        };
-        let data = &self.scratch[..len.unwrap_or(0)];
-        [part.as_bytes(), data].concat().into()
+        block_of(plain.len(), &self.scratch[..len.unwrap_or(0)])
     }
 }
 
-/// The number and the bytes of up to `most` entries that fill a block. `None` unless each run holds whole entries.
-fn next_block(runs: &Chunks, most: u64) -> Option<(u64, usize)> {
-    let mut entries = 0;
-    let mut len = 0;
+/// The lengths of a block and its LZ4 data. Without any, the plain bytes must follow.
+fn block_of(plain_len: usize, data: &[u8]) -> Bytes {
+    let stored_len = if data.is_empty() { plain_len } else { data.len() };
+    let part = BlockPart { plain_len: U32::new(plain_len as u32), stored_len: U32::new(stored_len as u32) };
+    [part.as_bytes(), data].concat().into()
+}
+
+/// The frames that fill a block, or that reach `most` entries. `None` unless each chunk holds whole frames.
+fn next_block(runs: &Chunks, most: u64) -> Option<Span> {
+    let mut span = Span::default();
     for run in runs.iter() {
         let mut rest = &run[..];
         while !rest.is_empty() {
-            if entries == most || len >= BLOCK {
-                return Some((entries, len));
-            }
             let (header, _) = EntryHeader::read_from_prefix(rest).ok()?;
+            if span.entries >= most || span.len >= BLOCK || (span.len > 0 && span.is_packed != header.is_packed()) {
+                return Some(span);
+            }
             rest = rest.get(header.frame_len()..)?;
-            entries += 1;
-            len += header.frame_len();
+            span.entries += u64::from(header.count());
+            span.len += header.frame_len();
+            span.is_packed = header.is_packed();
         }
     }
-    Some((entries, len))
+    Some(span)
 }
 
 /// Takes a block off a body. Returns its plain length and its data.
@@ -216,7 +227,7 @@ pub(super) fn decompress(mut body: &[u8], limit: usize) -> Result<Bytes, Malform
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::frame;
+    use crate::entry::{Sealer, cut, frame};
     use crate::types::random::Random;
     use crate::types::{EntryKind, LogId};
 
@@ -256,6 +267,38 @@ mod tests {
     }
 
     #[test]
+    fn a_run_comes_back_although_another_peer_got_only_a_part() {
+        let mut sealer = Sealer::default();
+        sealer.allow_runs(BLOCK, false);
+        let command = [&[1, 0][..], &[7; 100]].concat();
+        let mut run = Bytes::new();
+        let commands = std::iter::repeat_n((EntryKind::Command, 0, &command[..]), 30);
+        sealer.seal(LogId::new(1, 1), commands, |header, payload| run = header.with_payload(payload));
+
+        let mut compressor = Compressor::default();
+        for (first, last) in [(1, 10), (1, 30), (1, 20), (11, 30), (1, 30)] {
+            let body = [cut(&run, first..=last).expect("within")];
+            let packed = compressor.message(&append(1, first, last).0, &body).expect("it shrinks");
+            assert_eq!(decompress(&packed.concat(), BLOCK).expect("valid"), body[0]);
+        }
+    }
+
+    #[test]
+    fn a_packed_run_is_sent_as_it_is_beside_entries_that_shrink() {
+        let mut sealer = Sealer::default();
+        sealer.allow_runs(BLOCK, true);
+        let command = [&[1, 0][..], &[7; 100]].concat();
+        let mut run = Bytes::new();
+        let commands = std::iter::repeat_n((EntryKind::Command, 0, &command[..]), 30);
+        sealer.seal(LogId::new(1, 1), commands, |header, payload| run = header.with_payload(payload));
+
+        let body = [run, frame(LogId::new(1, 31), EntryKind::Command, 0, &[7; 3000])];
+        let sent = Compressor::default().message(&append(1, 1, 31).0, &body).expect("it shrinks");
+        assert_eq!(sent[1].as_ptr(), body[0].as_ptr());
+        assert_eq!(decompress(&sent.concat(), BLOCK).expect("valid"), body.concat());
+    }
+
+    #[test]
     fn entries_are_compressed_once_for_peers_whose_appends_differ() {
         let mut compressor = Compressor::default();
         let sent = [(1, 5), (6, 9), (1, 12), (10, 12)].map(|(first, last)| {
@@ -288,7 +331,7 @@ mod tests {
     fn kept_blocks_are_bounded_in_number_and_bytes() {
         for (len, kept) in [(8, KEPT_BLOCKS), (MAX_INFLIGHT / 4, 4)] {
             let mut compressor = Compressor::default();
-            let block = Block { entries: 1, plain_len: len, encoded: vec![0; len].into() };
+            let block = Block { span: Span { entries: 1, len, is_packed: false }, encoded: vec![0; len].into() };
             (0..9000).for_each(|nth| compressor.keep(nth / 2, block.clone()));
             assert_eq!(compressor.blocks.len(), kept);
         }

@@ -22,7 +22,7 @@ use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, Put, following, frozen_for};
 use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState, StateView};
-use crate::entry::{EntryRef, entries_in};
+use crate::entry::{EntryRef, entries_in, unpack};
 use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::PendingProposal;
@@ -257,6 +257,7 @@ impl<S: StateMachine> Applier<S> {
         match job {
             ApplyJob::Entries { runs, last } => {
                 let begun = Instant::now();
+                let runs = Vec::from_iter(runs.into_iter().map(unpack));
                 let before = current.at.index;
                 if S::TELLS_CHANGES {
                     self.changes.record(self.context.feed.hears_renewals());

@@ -10,7 +10,7 @@ use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{Put, following};
 use super::sessions::Sessions;
 use super::state_view::{CurrentState, StateView};
-use crate::entry::entries_in;
+use crate::entry::{entries_in, unpack};
 use crate::node::panics::panic_text;
 use crate::state_machine::{Changes, Frozen, RestoreError, StateMachine, with_second_pass};
 use crate::types::{LogId, LogIndex, Micros};
@@ -86,7 +86,7 @@ pub(super) fn rebuild<S: StateMachine>(
 
         let mut runs = history.runs;
         while current.at.index < last {
-            let run = runs.next().ok_or(RebuildError::LogEnds(current.at.index))??;
+            let run = unpack(runs.next().ok_or(RebuildError::LogEnds(current.at.index))??);
             for entry in entries_in(&run).take((last - current.at.index) as usize) {
                 if is_cancelled() {
                     return Err(RebuildError::Cancelled);

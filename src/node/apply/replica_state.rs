@@ -231,7 +231,7 @@ pub(super) fn apply_entry<S: StateMachine>(
             sessions.begin_term(entry.time_us.saturating_sub(before_us));
             Ok(Ok(None))
         }
-        EntryKind::Command => command::<S>(sessions, &context, level, entry.payload, apply),
+        EntryKind::Command => command::<S>(sessions, &context, level, envelope::open_entry(&entry)?, apply),
         EntryKind::System => system(sessions, &context, level, entry.payload),
         // The core applies configurations.
         EntryKind::Configuration => Ok(Ok(None)),
@@ -261,10 +261,9 @@ fn command<S: StateMachine>(
     sessions: &mut Sessions,
     context: &ApplyContext,
     level: u32,
-    payload: &[u8],
+    (session, command): (Option<InSession>, &[u8]),
     apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
 ) -> Result<Outcome<S::Response>, EntryError> {
-    let (session, command) = envelope::open(payload)?;
     let apply = || apply(context, command);
     let Some(at) = session else {
         return Ok(Ok(Some(apply()?)));

@@ -20,6 +20,9 @@ use crate::wal::Medium;
 
 /// The memory of the log that a state in memory may pin. It suffices for the job in progress and the next one.
 const PINNED_BYTES: u64 = 2 * APPLY_PIECE as u64;
+/// The most entries of a job. Bytes alone would allow millions of short commands, and the applier keeps an outcome for
+/// each. It gets no further job while twice as many wait.
+const JOB_ENTRIES: u64 = 1 << 16;
 
 /// What the applier has been given.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ pub(super) struct Applying {
     pub(super) dispatched: LogIndex,
     /// The last entry and the bytes of each job that the applier has not finished.
     pub(super) backlog: VecDeque<(LogIndex, usize)>,
+    /// [`JOB_ENTRIES`], unless a test has lowered it.
+    job_entries: u64,
     pub(super) skips: Skips,
     /// When the leader calls `due` again at the latest, whatever has become of the last command.
     pub(super) next_due: Micros,
@@ -37,7 +42,7 @@ pub(super) struct Applying {
 
 impl Applying {
     pub(super) fn after(applied: LogIndex) -> Self {
-        Self { dispatched: applied, ..Self::default() }
+        Self { dispatched: applied, job_entries: JOB_ENTRIES, ..Self::default() }
     }
 
     /// When to call `due` ahead of the usual interval.
@@ -65,12 +70,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         while self.applying.dispatched < end
             && bytes < most_bytes
+            && self.applying.dispatched < applied + 2 * self.applying.job_entries
             && self.failure.is_none()
             && !self.core.is_installing()
         {
             let me = self.context.me.node;
             let first = self.applying.dispatched + 1;
-            match self.log.try_read(me, first, end, APPLY_PIECE) {
+            let last = end.min(self.applying.dispatched + self.applying.job_entries);
+            match self.log.try_read(me, first, last, APPLY_PIECE) {
                 Ok(None) => {
                     // The log's event causes the next turn.
                     if self.context.machine.on_disk {
@@ -97,6 +104,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let behind = self.applying.dispatched < self.core.commit() || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
         self.context.set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
+    }
+
+    /// Gives the applier only few entries in each job, so that it also rests within frames.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn set_job_entries(&mut self, entries: u64) {
+        self.applying.job_entries = entries;
     }
 
     /// Asks the leader's state machine for a command that is due: once a second, and after each such command.

@@ -209,7 +209,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             count: entries.count(),
             terms: entries.terms().to_vec(),
             configurations,
-            fits: self.has_room_for(entries.len()),
+            fits: self.has_room_for(entries.unpacked_len()),
         };
         let input = Input::Message { from, message, entries: summary };
         let cause = match message {
@@ -252,7 +252,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 /// The bytes of entries in an event that is an append.
 fn append_bytes(event: &NetworkEvent) -> Option<usize> {
     match event {
-        NetworkEvent::Message { message: Message::Append(_), entries, .. } => Some(entries.len()),
+        NetworkEvent::Message { message: Message::Append(_), entries, .. } => Some(entries.unpacked_len()),
         _ => None,
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::proposals::admission::share_of_budgets;
 use super::{Cause, Driver, Now, STATUS_INTERVAL};
-use crate::core::{AppendSource, Input, Message, Persist};
+use crate::core::{AppendSource, Input, LEVEL_5, Message, Persist};
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
@@ -25,8 +25,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         let suffix = match (&persist.append, &cause) {
             (AppendSource::Message { from }, Cause::Entries(batch)) => EntryBatch::clone(batch).suffix(*from),
-            _ => EntryBatch::default(),
+            _ => Ok(EntryBatch::default()),
         };
+        let suffix = match suffix {
+            Ok(suffix) => suffix,
+            Err(error) => return self.fail(now, format!("cannot store the leader's entries: {error}")),
+        };
+
         let mut entries = std::mem::take(&mut self.entries);
         let first = self.own_entries(now, &persist, cause, &mut entries);
         let append = match first {
@@ -98,6 +103,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (index, kind, payload) = match &persist.append {
             AppendSource::None | AppendSource::Message { .. } => return None,
             AppendSource::Proposals { first, .. } => {
+                // A rise that is only appended may be truncated, and the last release would then take over again.
+                if self.core.committed_level() >= LEVEL_5 {
+                    self.log.allow_runs(self.context.options.packs_runs);
+                }
                 if let Cause::Proposals(taken) = cause {
                     let id = LogId::new(persist.term, *first);
                     let time_us = self.log_time.at(now);

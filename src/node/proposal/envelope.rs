@@ -1,61 +1,15 @@
-//! The payload of a command entry: a header with the session, if any, then the state machine's bytes.
-//!
-//! ```text
-//! off size field
-//!   0    1 version, 1
-//!   1    1 flags: 1 = in a session
-//!   2   24 in a session: its ID, the command's number, and the floor; u64 each, little-endian
-//!          the command
-//! ```
+//! Encodes commands as the payloads of entries, and checks them. [`crate::types::envelope`] has the format.
 
 use bytes::Bytes;
 
 use super::short_bytes::Draft;
 use crate::config::limits;
+use crate::entry::{EntryRef, Envelope};
 use crate::node::panics::{Panicked, guarded};
 use crate::state_machine::{CommandError, Rules, StateMachine, UnknownFields, with_rules};
-use crate::types::LogIndex;
-
-/// Bytes of the header outside of sessions.
-pub(crate) const LEN: usize = 2;
-/// Bytes that a session adds.
-pub(crate) const SESSION_LEN: usize = 24;
-const VERSION: u8 = 1;
-const PLAIN: u8 = 0;
-const IN_SESSION: u8 = 1;
-
-/// Identifies a command of a client session (section 6.3 of the Raft thesis).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct InSession {
-    /// The session's ID, which is the index of the entry that opened it.
-    pub session: LogIndex,
-    /// The command's sequence number, from 1 on. A command that is sent again keeps its number; no other command of the
-    /// session may use it.
-    pub seq: u64,
-    /// The client needs no more responses to commands with lower numbers. None of them takes effect from now on.
-    pub floor: u64,
-}
-
-impl InSession {
-    /// The command `count` numbers later, with the same floor.
-    pub fn after(self, count: u64) -> Self {
-        let seq = self.seq.saturating_add(count);
-        Self { seq, ..self }
-    }
-}
-
-/// Writes the header; the command's bytes follow.
-pub(crate) fn seal(session: Option<InSession>, out: &mut Vec<u8>) {
-    match session {
-        None => out.extend_from_slice(&[VERSION, PLAIN]),
-        Some(at) => {
-            out.extend_from_slice(&[VERSION, IN_SESSION]);
-            for word in [at.session, at.seq, at.floor] {
-                out.extend_from_slice(&word.to_le_bytes());
-            }
-        }
-    }
-}
+pub use crate::types::envelope::InSession;
+use crate::types::envelope::split;
+pub(crate) use crate::types::envelope::{LEN, SESSION_LEN, seal};
 
 /// Splits a payload into its session and the command's bytes.
 ///
@@ -63,12 +17,16 @@ pub(crate) fn seal(session: Option<InSession>, out: &mut Vec<u8>) {
 /// If a newer release wrote the payload.
 #[inline]
 pub(crate) fn open(payload: &[u8]) -> Result<(Option<InSession>, &[u8]), CommandError> {
-    let read = match payload.split_first_chunk::<LEN>() {
-        Some(([VERSION, PLAIN], command)) => Some((None, command)),
-        Some(([VERSION, IN_SESSION], rest)) => in_session(rest),
-        _ => None,
-    };
-    read.ok_or_else(unknown_envelope)
+    split(payload).ok_or_else(unknown_envelope)
+}
+
+/// As [`open`], for an entry that may be part of a run.
+#[inline]
+pub(crate) fn open_entry<'a>(entry: &EntryRef<'a>) -> Result<(Option<InSession>, &'a [u8]), CommandError> {
+    match entry.envelope {
+        Envelope::InPayload => open(entry.payload),
+        Envelope::Apart(session) => Ok((session, entry.payload)),
+    }
 }
 
 #[cold]
@@ -85,19 +43,6 @@ fn unknown_envelope() -> CommandError {
 /// If this release or the state machine cannot read it.
 pub fn decode_command<S: StateMachine>(payload: &[u8]) -> Result<S::Command, CommandError> {
     S::decode(open(payload)?.1)
-}
-
-#[inline]
-fn in_session(rest: &[u8]) -> Option<(Option<InSession>, &[u8])> {
-    let (words, command) = rest.split_first_chunk::<SESSION_LEN>()?;
-    let (words, _) = words.as_chunks::<8>();
-    let [session, seq, floor] = words.try_into().ok()?;
-    let at = InSession {
-        session: u64::from_le_bytes(session),
-        seq: u64::from_le_bytes(seq),
-        floor: u64::from_le_bytes(floor),
-    };
-    Some((Some(at), command))
 }
 
 /// Decodes a command that is not in the log yet, so that a panic only refuses it.
@@ -253,7 +198,7 @@ mod tests {
         assert_eq!(payload.len(), LEN + SESSION_LEN);
         assert_eq!(open(&payload), Ok((Some(at), b"".as_slice())));
         let short = &payload[..payload.len() - 1];
-        for bad in [&b""[..], &[VERSION], &[2, 0, 1], &[VERSION, 2, 1], short] {
+        for bad in [&b""[..], &[1], &[2, 0, 1], &[1, 2, 1], short] {
             open(bad).expect_err("unknown");
         }
     }

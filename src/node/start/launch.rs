@@ -28,7 +28,9 @@ use crate::node::inbox::{Inbox, Request};
 use crate::node::options::NodeOptions;
 use crate::node::panics::panic_text;
 use crate::node::untyped::replica::AnyReplica;
-use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
+use crate::quic::{
+    PeerCompression, RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads,
+};
 use crate::snapshot::{HistoryFolder, SnapshotFolder};
 use crate::types::{LogIndex, ReplicaId};
 use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
@@ -64,12 +66,13 @@ pub(crate) fn over_quic(options: NodeOptions, replica: AnyReplica, cluster: Clus
 
 /// Starts a node with its log in the data directory, on the network that `bind` returns.
 pub(super) async fn on_disk<N: RaftNetwork>(
-    options: NodeOptions,
+    mut options: NodeOptions,
     mut replica: AnyReplica,
     cluster: Cluster,
     bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
 ) -> Result<AnyNode, StartError> {
     let compression = cluster.compression;
+    options.packs_runs = compression == PeerCompression::Lz4;
     let attach = move |transport, sink| {
         let (network, listening, observer) = bind(transport, sink)?;
         observer.set_compression(compression);

@@ -13,7 +13,7 @@ use crate::wal::{Crash, SyncPolicy};
 const SECOND: Micros = 1_000_000;
 
 /// A cluster that was founded at level 3, and its leader. A node offers level 5 from its next start on.
-fn at_level_3(nodes: usize) -> (Drivers, NodeId) {
+pub(super) fn at_level_3(nodes: usize) -> (Drivers, NodeId) {
     let mut drivers = Drivers::new(nodes, SyncPolicy::Sync);
     (1..=nodes as NodeId).for_each(|node| drivers.node_mut(node).upgrade((1, 3)));
     with_leader(drivers)

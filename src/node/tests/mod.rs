@@ -38,6 +38,7 @@ mod quarantine;
 mod readers;
 mod rebuilds;
 mod reporting;
+mod run_frames;
 mod serde_states;
 mod sessions;
 mod slow;

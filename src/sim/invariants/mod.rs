@@ -63,8 +63,8 @@
 //! * `poison_skipped`: A command that no state machine can apply is skipped, and all nodes continue (in a fifth of the
 //!   seeds).
 //! * `feature_level`: The feature level never falls, never exceeds what a replica supports, and rises once all support
-//!   it (by upgrades and downgrades, in a third of the seeds). No large command is appended before its level, and a
-//!   state has the level of the configuration at its applied index.
+//!   it (by upgrades and downgrades, in a third of the seeds). No large command or run is stored before its level, and
+//!   a state has the level of the configuration at its applied index.
 //! * `quorum_serves`: A quorum serves while the other nodes are down (after the faults).
 //! * `changes_keep_quorum`: No change of members ends the quorum (with lost voters, in every second seed).
 //! * `liveness`: The healed cluster serves, also at followers, on slow disks and on long links (at the end of each

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::disk_image::{Image, start_with_store, starts_without};
 use super::{Durable, SESSION_LIMITS, is_promise};
 use crate::config::limits;
-use crate::core::{Message, Versions};
+use crate::core::{LEVEL_5, Message, Versions};
 use crate::sim::host::TOO_OLD;
 use crate::sim::workload::Workload;
 use crate::sim::world::{At, Event, World};
@@ -191,6 +191,7 @@ impl<W: Workload> World<W> {
         let knows = core.packed_support();
         let configurations = core.configurations().to_vec();
         let durable = core.durable();
+        let has_runs = process.driver.log().has_runs();
 
         let seen = process.seen;
         process.seen.term = term;
@@ -223,6 +224,11 @@ impl<W: Workload> World<W> {
         let known = configurations.iter().filter(|(index, _)| *index <= commit);
         for (index, configuration) in known {
             self.invariants.check_configuration(me, *index, configuration)?;
+        }
+
+        let committed_level = self.invariants.committed_configuration().map_or(0, |(_, all)| all.versions().level);
+        if has_runs && committed_level < LEVEL_5 {
+            return Err(format!("feature_level: {me} stores a run before level 5 is committed"));
         }
 
         self.mark(&[self.now, at.node, term, commit, last, role as u64]);

@@ -38,7 +38,19 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
         let whole = header.frame_len();
         let payload = bytes.get(32..32 + len).ok_or("a frame ends beyond its bytes")?;
         let kind = header.kind().map_err(|error| error.to_string())?;
-        let again = entry::frame(header.id(), kind, header.time_us(), payload);
+        let again = match header.is_run().then(|| header.id().index.checked_add(u64::from(header.count()))) {
+            Some(Some(end)) if header.is_packed() => {
+                // Only unpacking shows whether the run is whole, but what is cut from it always is.
+                if let Ok(part) = entry::cut(bytes, end - 1..=end - 1) {
+                    entry::verify_frame(&part, part.len()).map_err(|error| error.to_string())?;
+                }
+                header.with_payload(payload)
+            }
+            Some(Some(end)) => entry::cut(bytes, header.id().index..=end - 1).map_err(|error| error.to_string())?,
+            // No log reaches such indexes.
+            Some(None) => header.with_payload(payload),
+            None => entry::frame(header.id(), kind, header.time_us(), payload),
+        };
         if len > limit || bytes.get(..whole) != Some(&again[..]) {
             return Err("a frame is not what was verified".to_owned());
         }

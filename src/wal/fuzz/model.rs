@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::draw::Draw;
 use super::states::{Found, State, States, payload};
-use crate::entry::{self, EntryBatch};
+use crate::entry::{self, EntryBatch, Sealer};
 use crate::types::{ClusterId, EntryKind, HardState, Incarnation, LogId, ReplicaId, WriteId};
 use crate::wal::memory::{Stepper, SyncFault};
 use crate::wal::{
@@ -168,6 +168,10 @@ impl Model<'_> {
             }
             19 if self.draw.one_in(3) => {
                 self.disk.fail_read(self.draw.below(4));
+                Ok(())
+            }
+            20 | 21 => {
+                rig.log.allow_runs(self.draw.one_in(2));
                 Ok(())
             }
             _ => Ok(()),
@@ -343,13 +347,15 @@ impl Model<'_> {
 
         let nth = self.draw.below(state.entries.len() as u64) as usize;
         let first = state.entries[nth].0.index;
-        let runs = match rig.log.read(first, state.last().index, self.draw.word() as usize) {
-            Ok(read) => read.runs,
+        let last = state.last().index.min(first + self.draw.below(64));
+        let (runs, end) = match rig.log.read(first, last, self.draw.word() as usize) {
+            Ok(read) if (first..=last).contains(&read.last) => (read.runs, read.last),
+            Ok(read) => return Err(format!("a read of {first}..={last} ends at {}", read.last)),
             Err(ReadError::Io { .. }) => return Ok(()),
             Err(error) => return Err(format!("reading {first}: {error}")),
         };
 
-        let mut expected = state.entries[nth..].iter();
+        let mut expected = state.entries[nth..=nth + (end - first) as usize].iter();
         for run in runs {
             for found in entry::entries(run.clone()) {
                 let found = found.map_err(|error| error.to_string())?;
@@ -363,7 +369,7 @@ impl Model<'_> {
                 self.pinned.push((run.clone(), run.to_vec()));
             }
         }
-        Ok(())
+        expected.next().map_or(Ok(()), |(id, _)| Err(format!("{id} is missing from a read")))
     }
 
     fn check_pinned(&mut self) -> Result<(), String> {
@@ -446,17 +452,27 @@ fn kind_of(id: LogId) -> EntryKind {
     }
 }
 
+/// Only commands with the same time share a frame.
+fn time_of(id: LogId) -> u64 {
+    id.index / 7 * 10
+}
+
 fn own(new: &[(LogId, usize)]) -> Vec<NewEntry> {
-    let entry = |&(id, len): &(LogId, usize)| NewEntry::new(kind_of(id), id.index * 10, payload(id, len));
+    let entry = |&(id, len): &(LogId, usize)| NewEntry::new(kind_of(id), time_of(id), payload(id, len));
     new.iter().map(entry).collect()
 }
 
 /// As they come from a leader: whole frames in chunks cut anywhere.
 fn frames(new: &[(LogId, usize)], draw: &mut Draw<'_>) -> Result<EntryBatch, String> {
     let mut bytes = Vec::new();
-    for &(id, len) in new {
-        bytes.extend_from_slice(&entry::frame(id, kind_of(id), id.index * 10, &payload(id, len)));
+    let mut sealer = Sealer::default();
+    sealer.allow_runs([MAX_ENTRY, 0][draw.below(2) as usize], draw.one_in(2));
+    for of_term in new.chunk_by(|one, next| one.0.term == next.0.term) {
+        let entries = own(of_term);
+        let unsealed = entries.iter().map(|entry| (entry.kind, entry.time_us, &entry.payload[..]));
+        sealer.seal(of_term[0].0, unsealed, |header, payload| bytes.extend_from_slice(&header.with_payload(payload)));
     }
+
     let mut rest = Bytes::from(bytes);
     let mut chunks = Vec::new();
     while !rest.is_empty() {

@@ -3,14 +3,24 @@
 use bytes::Bytes;
 
 use crate::entry;
+use crate::types::envelope::{self, InSession};
 use crate::types::{EntryKind, HardState, Incarnation, LogId, LogIndex, WriteId};
 use crate::wal::{LogStorage, Memory};
 
-/// The payload that belongs to an entry: nothing else is ever written there.
+/// The payload that belongs to an entry: nothing else is ever written there. Most begin with an envelope, so that
+/// their entries can form runs.
 pub(super) fn payload(id: LogId, len: usize) -> Bytes {
     let seed = (id.index as usize).wrapping_mul(31) ^ (id.term as usize).wrapping_mul(101);
     let byte = |nth: usize| seed.wrapping_add(nth * 7) as u8;
-    (0..len).map(byte).collect::<Vec<u8>>().into()
+    let mut payload = Vec::new();
+    match id.index / 16 % 4 {
+        0 => envelope::seal(None, &mut payload),
+        1 | 2 => envelope::seal(Some(InSession { session: 2, seq: id.index, floor: 1 }), &mut payload),
+        _ => {}
+    }
+    payload.extend((0..len).map(byte));
+    payload.truncate(len);
+    payload.into()
 }
 
 /// What the log was after one write.

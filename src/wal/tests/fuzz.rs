@@ -25,7 +25,22 @@ fn corpus() -> Vec<Vec<u8>> {
     };
     let frames = [frame(1, 0), frame(2, 17), frame(3, 300)].concat();
     let batch = [&[3, 0, 0, 3, 0, 1, 0, 0][..], &frame(3, 9), &frame(4, 70)].concat();
-    vec![vec![], meta.to_bytes()[..300].to_vec(), hint.to_bytes()[..64].to_vec(), frames, batch, vec![0; 200]]
+
+    let seal = |commands: &[&[u8]]| {
+        let mut sealer = entry::Sealer::default();
+        sealer.allow_runs(usize::MAX, true);
+        let mut run = Vec::new();
+        let commands = commands.iter().map(|command| (EntryKind::Command, 5, *command));
+        sealer.seal(LogId::new(2, 3), commands, |header, payload| run.extend(header.with_payload(payload)));
+        run
+    };
+    let run = seal(&[&[1, 0], &[1, 0, 7], &[1, 0, 8, 9]]);
+    let packed = seal(&[&[1, 0, 8, 9][..]; 300]);
+    let run_batch = [&batch[..8], &run].concat();
+
+    let meta = meta.to_bytes()[..300].to_vec();
+    let hint = hint.to_bytes()[..64].to_vec();
+    vec![vec![], meta, hint, frames, batch, run, packed, run_batch, vec![0; 200]]
 }
 
 fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {

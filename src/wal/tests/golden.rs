@@ -47,10 +47,10 @@ fn meta_slot() {
     assert_matches!(MetaSlot::parse(&bytes), Record::Valid(_));
 
     let mut newer = bytes;
-    newer[12] = 2;
+    newer[12] = 3;
     let crc = crc32fast::hash(&newer[12..256]).to_le_bytes();
     newer[8..12].copy_from_slice(&crc);
-    assert_matches!(MetaSlot::parse(&newer), Record::Newer(2));
+    assert_matches!(MetaSlot::parse(&newer), Record::Newer(3));
 }
 
 #[test]

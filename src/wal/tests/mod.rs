@@ -17,6 +17,7 @@ mod pages;
 mod pool;
 mod properties;
 mod repair;
+mod runs;
 mod shadow;
 mod times;
 mod units;
