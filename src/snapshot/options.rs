@@ -16,6 +16,8 @@ const STAGGER_DIVISOR: u64 = 5;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
     /// Takes a snapshot after this many applied entries. 0: not by entries. Default 100,000.
+    ///
+    /// At this default, their number causes at most one snapshot a second.
     pub every_entries: u64,
     /// Takes a snapshot after this many bytes of applied entries. 0: not by bytes. Default 64 MiB.
     pub every_bytes: u64,
@@ -38,6 +40,9 @@ pub struct SnapshotOptions {
     ///
     /// These entries are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
     /// `keep_tail_bytes` or the size of the snapshot, whichever is larger.
+    ///
+    /// At this default, if the last second or two have brought more entries than that, the peer gets all of those. The
+    /// log may then take three times as many bytes, unless the disk is nearly full.
     pub keep_for_peers_entries: u64,
     /// Limit of the bytes of older entries and snapshots that a node keeps on its disk, so that a
     /// [recovery](crate::node::recover::Survivor::read_until) can undo an old command. They are the first to go when
@@ -89,6 +94,12 @@ impl SnapshotOptions {
             }
         }
         Ok(())
+    }
+
+    /// How long after a snapshot the number of entries causes no other, in microseconds. Runs bring the default number
+    /// dozens of times a second.
+    pub(crate) fn pause_by_entries(&self) -> u64 {
+        if self.every_entries == Self::default().every_entries { 1_000_000 } else { 0 }
     }
 
     /// The bytes of entries for which `node` waits after its snapshot at `index`, which has `snapshot_bytes`.

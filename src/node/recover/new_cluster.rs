@@ -28,9 +28,14 @@ const FOUNDED: WriteId = 1;
 const INSTALLED: WriteId = 2;
 /// Where a state that comes from no cluster begins. The core knows a seeded node by it.
 const SEEDED: LogId = LogId { term: 1, index: 1 };
-/// A later clock counts as this one, in the year 2112. That leaves as many indexes again below 2^53, up to which the
-/// floats of JSON and of metrics are exact.
+/// A later clock counts as this one, in the year 2112.
 const LATEST_CLOCK: Micros = 1 << 52;
+/// From the start of 2027 on, the first index gains ten for each microsecond instead of one, since runs allow millions
+/// of entries a second.
+const FASTER_SINCE: Micros = 1_798_761_600_000_000;
+/// The most by which the first index leads the clock, which it reaches in 2038. That leaves 2^50 indexes below 2^53, up
+/// to which the floats of JSON and of metrics are exact.
+const LONGEST_LEAD: LogIndex = 3 << 50;
 
 /// A cluster to create, with its first member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -246,11 +251,12 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
 /// The entry after which the log of a new cluster begins, if `old` is the last that is known of the old one.
 ///
 /// The old cluster may have gone on from there, and so may an earlier restore of the same state. Only the clock is
-/// ahead of them all, since no cluster keeps up an entry in each microsecond or an election in each millisecond.
+/// ahead of them all, since no cluster keeps up ten entries in each microsecond or an election in each millisecond.
 pub(super) fn start_above(old: LogId, now: SystemTime) -> LogId {
     let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock = since_epoch.as_micros().min(LATEST_CLOCK.into()) as Micros;
-    LogId::new(old.term.saturating_add(1).max(clock / 1000), old.index.saturating_add(1).max(clock))
+    let lead = (9 * clock.saturating_sub(FASTER_SINCE)).min(LONGEST_LEAD);
+    LogId::new(old.term.saturating_add(1).max(clock / 1000), old.index.saturating_add(1).max(clock + lead))
 }
 
 /// The state that a new cluster starts with.

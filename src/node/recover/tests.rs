@@ -497,10 +497,12 @@ fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
 fn a_new_log_begins_above_the_old_figures_whatever_the_clock_shows() {
     let old = LogId::new(7, 900);
     let after = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-    assert_eq!(start_above(old, after(1_800_000_000)), LogId::new(1_800_000_000_000, 1_800_000_000_000_000));
+    assert_eq!(start_above(old, after(1_790_000_000)), LogId::new(1_790_000_000_000, 1_790_000_000_000_000));
+    let [earlier, later] = [1_800_000_000, 1_800_000_001].map(|seconds| start_above(old, after(seconds)).index);
+    assert_eq!((earlier, later - earlier), (1_811_145_600_000_000, 10_000_000));
     assert_eq!(start_above(old, UNIX_EPOCH - Duration::from_secs(1)), LogId::new(8, 901));
     assert_eq!(start_above(LogId::new(1 << 47, 900), after(1)), LogId::new((1 << 47) + 1, 1_000_000));
-    assert_eq!(start_above(old, after(1 << 40)).index, 1 << 52);
+    assert_eq!(start_above(old, after(1 << 40)).index, 7 << 50);
 }
 
 #[test]

@@ -49,6 +49,7 @@ impl Snapshots {
             snapshot_bytes: self.newest_bytes(),
             export_bytes: store.map_or(0, |store| store.export_bytes),
             needed: needed_by_peers(core, facts.now, store.is_none() || export.is_some()),
+            recent: (!is_nearly_full(log)).then_some(self.recent.after),
             export,
             absent: store.and_then(|store| absent_members(facts, store)),
         };

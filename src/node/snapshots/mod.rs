@@ -43,7 +43,7 @@ use incoming::Incoming;
 #[cfg(any(test, feature = "sim"))]
 pub(super) use invariants::SnapshotObserver;
 use receiving::Receiving;
-use retention::Retention;
+use retention::{RecentEntries, Retention};
 use sending::Sending;
 use unreadable::UnreadableSnapshots;
 
@@ -68,6 +68,9 @@ pub(super) struct Snapshots {
     removing: Vec<LogId>,
     /// The last entry of the latest snapshot, written or not.
     cut_at: LogIndex,
+    /// Until this time, the number of entries causes no snapshot.
+    counts_entries_from: Micros,
+    recent: RecentEntries,
     /// Bytes of entries that went to the applier since, approximately and without their padding in the log.
     bytes_since: u64,
     /// The index of the newest snapshot, and the stored bytes of the entries that arrived while it was written.
@@ -105,6 +108,8 @@ impl Snapshots {
             retention: Retention::new(&options),
             options,
             cut_at: backing.covered().map_or(0, |(last, _)| last.index),
+            counts_entries_from: 0,
+            recent: RecentEntries::default(),
             backing,
             actions: Vec::new(),
             unused: unused.next(),
@@ -193,6 +198,7 @@ impl Snapshots {
 
     /// Does what cannot wait for more than a turn.
     pub(super) fn turn(&mut self, facts: &Facts<'_, impl Medium>) {
+        self.recent.note(facts.now, facts.log.last().index);
         self.take_if_due(facts);
         self.send_waiting_chunks(facts.now);
     }
@@ -283,8 +289,9 @@ impl Snapshots {
         let new = applied.saturating_sub(self.cut_at);
         let due = || {
             let stored = facts.log.stored_bytes(self.cut_at, applied);
-            let many = options.every_entries > 0 && new >= options.every_entries
-                || options.every_bytes > 0 && stored >= options.every_bytes;
+            let many =
+                options.every_entries > 0 && new >= options.every_entries && facts.now >= self.counts_entries_from
+                    || options.every_bytes > 0 && stored >= options.every_bytes;
             let worth = options.wait_bytes(self.newest_bytes(), self.node, self.cut_at);
             // Padding causes a snapshot only once the log has used up its share of the disk.
             many && (self.bytes_since >= worth || stored >= worth.max(options.every_bytes))
@@ -299,6 +306,7 @@ impl Snapshots {
 
         match std::mem::replace(&mut self.taking, Taking::Cutting) {
             Taking::Not(not_before) if facts.now >= not_before && self.is_due(facts) => {
+                self.counts_entries_from = facts.now + self.options.pause_by_entries();
                 let job = self.backing.job_to_take(facts.context);
                 // A request that comes during a sync is for the next one.
                 self.wanted &= !matches!(job, ApplyJob::Sync);

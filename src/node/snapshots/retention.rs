@@ -1,10 +1,32 @@
 //! Decides which entries the log keeps although a snapshot covers them.
 
 use crate::snapshot::SnapshotOptions;
-use crate::types::LogIndex;
+use crate::types::{LogIndex, Micros};
 
 /// The log for absent members takes at most the free space divided by this, since the store and backups need it more.
 const FREE_DIVISOR: u64 = 16;
+/// The log may take this many times its share of the disk for recent entries. By default, that holds over a second of
+/// ten million short commands.
+const RECENT_SHARES: u64 = 3;
+const SECOND: Micros = 1_000_000;
+
+/// Where the log ended one to two seconds ago.
+#[derive(Debug, Default)]
+pub(super) struct RecentEntries {
+    /// In a node's first second, where it ended at the start.
+    pub(super) after: LogIndex,
+    /// The next value of `after`, and when the log ended there.
+    next: Option<(LogIndex, Micros)>,
+}
+
+impl RecentEntries {
+    #[inline]
+    pub(super) fn note(&mut self, now: Micros, last: LogIndex) {
+        if self.next.is_none_or(|(_, since)| now >= since + SECOND) {
+            self.after = self.next.replace((last, now)).map_or(last, |(index, _)| index);
+        }
+    }
+}
 
 /// What has decided where the log starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +39,8 @@ pub(super) enum Bound {
     Peer,
     /// A member needs more than `keep_for_peers_entries`.
     PeerEntries,
+    /// A member needs more than the entries of the last seconds.
+    Recent,
     /// The log has reached its share of the disk.
     LogBytes,
     FreeSpace,
@@ -55,6 +79,8 @@ pub(super) struct Situation {
     pub(super) export_bytes: u64,
     /// The index after which a live peer of this leader needs entries.
     pub(super) needed: Option<LogIndex>,
+    /// The index after which the entries are [recent](RecentEntries), if the disk has room.
+    pub(super) recent: Option<LogIndex>,
     /// The index after which the receivers of the present export need entries.
     pub(super) export: Option<LogIndex>,
     pub(super) absent: Option<Absent>,
@@ -118,6 +144,16 @@ impl Retention {
         // A peer that is slower than the writes must not fill this node's disk.
         let most = self.options.max_log_bytes(situation.snapshot_bytes.max(situation.export_bytes));
         limit = later(limit, (within(situation.last, most), Bound::LogBytes));
+
+        // At millions of entries a second, those limits would not cover a peer's short pause.
+        let default = SnapshotOptions::default().keep_for_peers_entries;
+        if let Some(recent) = situation.recent
+            && self.options.keep_for_peers_entries == default
+            && situation.last.saturating_sub(recent) > default
+        {
+            let by_bytes = within(situation.last, most.saturating_mul(RECENT_SHARES));
+            limit = earlier(limit, later((recent, Bound::Recent), (by_bytes, Bound::LogBytes)));
+        }
         later((needed, Bound::Peer), limit)
     }
 
@@ -200,6 +236,28 @@ mod tests {
             (|_, situation| situation.export_bytes = 64 * MIB, SMALL, 524_288, Bound::StoreSize),
         ];
         check(base, &cases);
+    }
+
+    #[test]
+    fn a_live_peer_gets_the_recent_entries_if_they_are_more_than_the_default_number() {
+        let base = Situation { needed: Some(0), recent: Some(100_000), ..Situation::default() };
+        let cases: [(Change, _, _, _); _] = [
+            (|_, _| {}, SMALL, 900_000, Bound::Recent),
+            (|_, _| {}, 4 * SMALL, 491_520, Bound::LogBytes),
+            (|_, situation| situation.recent = Some(600_000), MIB, 80, Bound::LogBytes),
+            (|options, _| options.keep_for_peers_entries = 20_000, SMALL, 20_000, Bound::PeerEntries),
+        ];
+        check(base, &cases);
+    }
+
+    #[test]
+    fn recent_entries_are_those_of_one_to_two_seconds() {
+        let mut recent = RecentEntries::default();
+        let found = [0, 9, 10, 19, 20].map(|tenths| {
+            recent.note(tenths * SECOND / 10, 500 + tenths);
+            recent.after
+        });
+        assert_eq!(found, [500, 500, 500, 500, 510]);
     }
 
     #[test]
