@@ -375,6 +375,22 @@ fn commands_pass_others_at_overloaded_leaders_and_keep_the_promised_orders() {
     assert_matches!(passed, Ok(5..));
 }
 
+#[test]
+fn snapshots_fall_within_runs_and_break_no_invariant() {
+    let mut plan = quiet(3, &[(FaultKind::Kill, Target::Leader); 3]);
+    plan.rates.snapshot_every = 8;
+    plan.rates.job_entries = 1;
+    plan.rates.runs = 100;
+    let is_within_run = |world: &World<LedgerWorkload>| {
+        world.hosts.iter().filter_map(|host| host.process.as_deref()).any(|process| {
+            let snapshot = process.context.published().snapshot;
+            snapshot.is_some_and(|last| process.driver.log().is_within_run(last.index))
+        })
+    };
+    assert_eq!(World::new(LedgerWorkload, plan.clone()).run(plan.chaos_us, is_within_run), Ok(true));
+    run_plan(LedgerWorkload, &plan);
+}
+
 /// Each step of writing a snapshot takes two seconds.
 #[test]
 fn commands_are_answered_while_a_snapshot_takes_seconds() {

@@ -97,6 +97,14 @@ impl<M: Medium> LogStorage<M> {
         Ok(Some(batch.header_at(position)?.time_us()))
     }
 
+    /// Whether an entry shares its frame with the next one.
+    #[cfg(test)]
+    pub(crate) fn is_within_run(&self, index: LogIndex) -> bool {
+        find(&*self.files, &self.segments, index + 1).is_some_and(|batch| {
+            batch.walk(batch.near, |_, next| next.index <= index + 1).is_ok_and(|frame| frame.index <= index)
+        })
+    }
+
     /// Whether direct writes have left an entry only on the disk.
     pub(super) fn is_uncached(&self, index: LogIndex) -> bool {
         self.has_direct_writes()

@@ -202,6 +202,39 @@ async fn a_recovery_until_an_entry_has_the_state_and_the_sessions_of_that_entry(
 }
 
 #[tokio::test]
+async fn a_recovery_ends_at_a_command_within_a_run() {
+    let place = Place::new();
+    let old = place.path("old");
+    let node = place.start("old", &place.certs).await;
+    while node.committed_level() < crate::core::LEVEL_5 {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    let commands = ["a", "b", "c", "d"].map(|name| RouterCommand::register_service(name, "transform", "10.0.1.5:8081"));
+    node.propose_batch(commands.into()).await.expect("applied");
+    node.shutdown().await;
+
+    let mut commands = Vec::new();
+    let mut each = |item: crate::wal::Item<'_>| {
+        if let crate::wal::Item::Entry(entry) = item
+            && entry.kind == "command"
+        {
+            commands.push((entry.index, entry.offset));
+        }
+        std::ops::ControlFlow::Continue(())
+    };
+    crate::wal::inspect(&DirReader::open(&old).expect("opens"), 1..=LogIndex::MAX, &mut each).expect("readable");
+    assert_eq!((commands.len(), commands[1].1), (4, commands[2].1), "two commands share a frame");
+
+    let certs = certificates();
+    let found = until(&old, commands[1].0).expect("in the range");
+    assert_eq!(found.plan().undone_commands, 2);
+    found.found(place.path("new"), &NewCluster::new(certs.ca.cluster(), 1)).expect("recovered");
+    let node = place.start("new", &certs).await;
+    assert_eq!(Vec::from_iter(node.state().await.services.keys().map(|name| name.to_string())), ["a", "b"]);
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_directory_in_use_damaged_or_without_state_is_refused() {
     let place = Place::new();
     let old = place.path("old");

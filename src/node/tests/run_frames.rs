@@ -1,6 +1,6 @@
 //! Commands that share a frame in the log.
 
-use super::drivers::{Drivers, led};
+use super::drivers::{Drivers, Journal, led};
 use super::fault_isolation::others;
 use super::levels::at_level_3;
 use super::quarantine::{failure, skip};
@@ -65,6 +65,18 @@ fn a_command_within_a_run_is_skipped_alone() {
     }
     drivers.pass(5 * SECOND);
     (1..=3).for_each(|node| assert_eq!(drivers.applied(node).concat(), "abcd"));
+}
+
+#[test]
+fn a_state_is_rebuilt_up_to_the_command_of_a_run_that_panics() {
+    let (mut drivers, leader) = led();
+    propose_all(&mut drivers, leader, "a b half c");
+    drivers.pass(SECOND);
+    for node in 1..=3 {
+        assert!(failure(&drivers, node).is_some());
+        let applied = drivers.node(node).context.try_applied::<Journal>().expect("rebuilt");
+        assert_eq!(applied.view.to_vec(), ["a", "b"]);
+    }
 }
 
 #[test]

@@ -2,12 +2,14 @@
 
 use std::ops::ControlFlow;
 
-use super::harness::{Rig, open, open_stepped, own, small};
+use super::harness::{Rig, open, open_stepped, own, segments, small};
 use crate::entry::{entries, frames_in, unpack};
 use crate::types::envelope::{InSession, seal};
 use crate::types::random::Random;
 use crate::types::{EntryKind, LogId, LogIndex};
-use crate::wal::{Crash, Item, LogOptions, META_FILE, Memory, MemoryDisk, NewEntry, Runs, inspect};
+use crate::wal::{
+    Crash, Item, LogOptions, META_FILE, Memory, MemoryDisk, NewEntry, Runs, inspect, plan_repair, repair, verify,
+};
 
 fn payload(id: LogId) -> Vec<u8> {
     let mut payload = Vec::new();
@@ -178,4 +180,31 @@ fn a_dump_shows_the_commands_of_a_run_as_entries() {
     };
     inspect(&**rig.log.files(), 4..=6, &mut each).expect("readable");
     assert_eq!(shown, [4, 5, 6].map(|index| (index, payload(LogId::new(1, index)))));
+}
+
+#[test]
+fn damage_to_one_command_is_found_and_a_repair_counts_the_entries_of_runs() {
+    let disk = MemoryDisk::new();
+    let mut rig = open(&disk);
+    for first in [1, 11, 21] {
+        write(&mut rig, 1, first, 10);
+        rig.settle();
+    }
+    let second = rig.log.read(11, 20, usize::MAX).expect("readable").runs.concat();
+    rig.log.close().expect("closed");
+    assert_eq!(verify(&disk, false).expect("whole").last.index, 30);
+
+    let mut image = disk.image();
+    let name = segments(&image).remove(0);
+    let bytes = image.get_mut(&name).expect("there");
+    let at = bytes.windows(second.len()).position(|window| window == second).expect("stored");
+    bytes[at + second.len() / 2] ^= 1;
+    let disk = MemoryDisk::from_image(&image);
+    disk.crash(Crash::PowerCut);
+    assert!(verify(&disk, false).is_err());
+
+    let plan = plan_repair(&disk).expect("damaged");
+    assert_eq!((plan.kept.index, plan.lost(), plan.readable.0), (10, Some((11, 30)), 10));
+    repair(&disk, &plan, "now").expect("repaired");
+    assert_holds(&open(&disk), 1, 10);
 }
