@@ -84,7 +84,7 @@ impl Client {
     pub(super) fn decode_response<S: StateMachine>(&self, index: LogIndex, bytes: &[u8]) -> Option<S::Response> {
         let response = S::decode_response(bytes);
         if response.is_none() && !self.inner.has_logged_undecodable.swap(true, Ordering::Relaxed) {
-            warn_of_undecodable(index, S::response_error(bytes));
+            warn_of_undecodable(index, (const { S::INTERNALS.response_error })(bytes));
         }
         response
     }

@@ -10,7 +10,7 @@ use super::abstention;
 use super::foreign_files::warn_of_foreign_files;
 use super::founding::{check_start, raise_term};
 use super::lines::{log_opened, log_start};
-use super::restore::{Restored, mark_state_in_memory, restore_replica};
+use super::restore::{Restored, mark_state_in_memory, restore_replica, seed};
 use super::threads::{start_applier, start_snapshotters};
 use super::volume::check_volume;
 use crate::config::{Cluster, ConfigError, RaftConfig};

@@ -200,7 +200,7 @@ fn recovered<M: Medium>(
 }
 
 /// Differs for every node, so that their random timeouts do.
-fn seed(me: ReplicaId) -> u64 {
+pub(super) fn seed(me: ReplicaId) -> u64 {
     let Incarnation(bytes) = me.incarnation;
     bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
 }
