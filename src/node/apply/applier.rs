@@ -2,6 +2,7 @@
 //! delay heartbeats.
 
 mod retry;
+mod stretches;
 mod transactions;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -480,20 +481,21 @@ impl<S: StateMachine> Applier<S> {
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
 
-        for entry in runs.iter().flat_map(|run| entries_in(run)) {
-            if self.context.is_halted() {
-                break;
-            }
+        for mut entries in runs.iter().map(|run| entries_in(run)) {
+            while !self.context.is_halted()
+                && let Some(entry) = entries.next()
+            {
+                waited += self.attend_to_readers(current);
+                self.apply_next(current, following(current.at.index, entry)?)?;
 
-            waited += self.attend_to_readers(current);
-            self.apply_next(current, following(current.at.index, entry)?)?;
-
-            if self.slice.count() && self.policy.is_some() {
-                self.end_slice(current, true);
-                self.answer_so_far(current);
-                self.begin_slice(last.saturating_sub(current.at.index));
-                // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
-                waited += self.withdraw_view(Duration::ZERO);
+                if self.slice.count() && self.policy.is_some() {
+                    self.end_slice(current, true);
+                    self.answer_so_far(current);
+                    self.begin_slice(last.saturating_sub(current.at.index));
+                    // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
+                    waited += self.withdraw_view(Duration::ZERO);
+                }
+                self.apply_stretch(current, &mut entries.run)?;
             }
         }
 

@@ -9,6 +9,8 @@ use crate::concurrency::lock;
 const SLICE: Duration = Duration::from_millis(50);
 /// How long the applier works at most before it answers, if the commits of a store are slow.
 const LONGEST_SLICE: Duration = Duration::from_millis(500);
+/// The most entries of a slice between two readings of the clock.
+const LOOK_EVERY: u64 = 32;
 
 /// Entries, and the time that the state machine took for them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,7 +84,20 @@ impl Slice {
     #[inline]
     pub(crate) fn count(&mut self) -> bool {
         self.entries += 1;
-        let looks = self.entries.is_power_of_two() || self.entries.is_multiple_of(32);
+        let looks = self.entries.is_power_of_two() || self.entries.is_multiple_of(LOOK_EVERY);
         looks && self.ends_with(self.work())
+    }
+
+    /// How many more entries it takes until [`count`](Self::count) reads the clock.
+    #[inline]
+    pub(crate) fn until_look(&self) -> u64 {
+        let next = self.entries + 1;
+        next.next_power_of_two().min(next.next_multiple_of(LOOK_EVERY)) - self.entries
+    }
+
+    /// Counts fewer entries than that.
+    #[inline]
+    pub(crate) fn add(&mut self, entries: u64) {
+        self.entries += entries;
     }
 }

@@ -52,6 +52,12 @@ impl StateDigests {
         index.is_multiple_of(self.every)
     }
 
+    /// The next index that has a digest.
+    #[inline]
+    pub(crate) fn next_after(&self, index: LogIndex) -> LogIndex {
+        (index + 1).checked_next_multiple_of(self.every).unwrap_or(LogIndex::MAX)
+    }
+
     /// Adds the digest of the state at `index`.
     pub(crate) fn note(&self, index: LogIndex, digest: u128) {
         let mut noted = lock(&self.noted);

@@ -6,7 +6,7 @@ use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::sessions::{Serving, SessionLimits, Sessions, Upkeep, Verdict};
 use super::store_records::Progress;
 use crate::core::{LEVEL_5, READ_LEVEL, digests_conflict};
-use crate::entry::{EntryRef, FrameError};
+use crate::entry::{Commands, EntryRef, FrameError};
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::{self, InSession};
@@ -17,7 +17,7 @@ use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{
-    ApplyContext, Changes, Frozen, StateMachine, with_second_pass, with_stored_digest, without_nil_marks,
+    ApplyContext, Changes, CommandError, Frozen, StateMachine, with_second_pass, with_stored_digest, without_nil_marks,
 };
 use crate::types::{EntryKind, Limit, LogId, LogIndex, Micros};
 use crate::wal::Files;
@@ -98,12 +98,65 @@ impl<S: StateMachine> ReplicaState<S> {
         })?;
 
         apply_entry::<S>(&mut self.sessions, entry, before_us, self.level, |context, command| {
-            changes.begin(context.index, context.time_us);
-            let response = self.machine.apply_payload(context, command, changes);
-            changes.end();
-            response.map_err(EntryError::Command)
+            apply_command(&mut self.machine, context, command, changes)
         })
     }
+
+    /// Applies the next commands of a run as [`apply`](Self::apply) does, while `goes_on` holds for their indexes.
+    /// Passes the outcome of each to `done`.
+    ///
+    /// # Errors
+    /// If this release cannot read the command behind those.
+    #[inline]
+    pub(super) fn apply_commands(
+        &mut self,
+        run: &mut Commands<'_>,
+        changes: &mut Changes,
+        goes_on: impl Fn(LogIndex) -> bool,
+        mut done: impl FnMut(LogId, Outcome<S::Response>),
+    ) -> Result<(), EntryError> {
+        let (time_us, first) = (run.time_us, run.session);
+        // Merely looking a session up counts as a use, which a skipped command must not have.
+        if !goes_on(run.id.index) {
+            return Ok(());
+        }
+
+        let mut apply_all = |mut session: Option<&mut Serving<'_>>| loop {
+            let at = run.session;
+            let entry = run.take().map_err(unreadable)?;
+            let mut apply = || apply_command(&mut self.machine, &context_of(&entry), entry.payload, changes);
+            let outcome = match session.as_deref_mut().zip(at) {
+                Some((session, at)) => once::<S>(session, at, apply)?,
+                None => Ok(Some(apply()?)),
+            };
+            done(entry.id, outcome);
+            if run.is_empty() || !goes_on(run.id.index) {
+                return Ok(());
+            }
+        };
+        match first {
+            Some(at) => self.sessions.serve(time_us, at.session, self.level, upkeep::<S>(), |open| apply_all(Some(open))),
+            None => apply_all(None),
+        }
+    }
+}
+
+#[inline]
+fn apply_command<S: StateMachine>(
+    machine: &mut S,
+    context: &ApplyContext,
+    command: &[u8],
+    changes: &mut Changes,
+) -> Result<S::Response, EntryError> {
+    changes.begin(context.index, context.time_us);
+    let response = machine.apply_payload(context, command, changes);
+    changes.end();
+    response.map_err(EntryError::Command)
+}
+
+#[cold]
+fn unreadable(why: FrameError) -> EntryError {
+    EntryError::Command(CommandError { field: "frame".to_owned(), why: why.to_string() })
 }
 
 impl ReplicaState<dyn DynMachine> {
