@@ -224,9 +224,12 @@ async fn sessions(leader: &RaftNode) -> Done<Vec<(InSession, RouterCommand)>> {
     }
     leader.close_session(closed, options).await?;
     sent.retain(|(at, _)| at.session != open || [1, 2, 200, 201].contains(&at.seq));
-    sent.push((at(open, 257, 1), service("ahead")));
+    sent.push((at(open, WIDEST_WINDOW + 1, 1), service("ahead")));
     Ok(sent)
 }
+
+/// How far the numbers of a session may be above its floor at any feature level.
+pub(crate) const WIDEST_WINDOW: u64 = 16_384;
 
 /// What became of a command, in one word.
 pub(crate) fn fate(result: &Result<RouterResponse, ProposeError>) -> String {
