@@ -135,7 +135,9 @@ impl<S: StateMachine> ReplicaState<S> {
             }
         };
         match first {
-            Some(at) => self.sessions.serve(time_us, at.session, self.level, upkeep::<S>(), |open| apply_all(Some(open))),
+            Some(at) => {
+                self.sessions.serve(time_us, at.session, self.level, upkeep::<S>(), |open| apply_all(Some(open)))
+            }
             None => apply_all(None),
         }
     }

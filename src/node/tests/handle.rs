@@ -1,6 +1,7 @@
 //! The handle without a driver: the test publishes the status, reads the inbox and answers.
 
 mod replies;
+mod rounds;
 
 use std::assert_matches;
 use std::pin::pin;
