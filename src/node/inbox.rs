@@ -77,7 +77,7 @@ pub(crate) struct Queues {
     pub(crate) network: Vec<NetworkEvent>,
     pub(crate) log: Vec<MediumEvent>,
     pub(crate) proposals: Vec<PendingProposal>,
-    runs: OpenRuns,
+    pub(super) runs: OpenRuns,
     /// The leader's answers to proposals that this node forwarded.
     pub(crate) leader_answers: Vec<LeaderAnswer>,
     /// The applier's answers to other nodes. The driver sends them, so that those of a batch leave together.
