@@ -147,9 +147,9 @@ fn short_command((kind, _, payload): Unsealed<'_>) -> Option<(Option<InSession>,
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Commands<'a> {
     /// The entry of the next command.
-    id: LogId,
-    time_us: Micros,
-    session: Option<InSession>,
+    pub(crate) id: LogId,
+    pub(crate) time_us: Micros,
+    pub(crate) session: Option<InSession>,
     left: u16,
     items: &'a [u8],
 }

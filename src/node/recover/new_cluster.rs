@@ -19,7 +19,7 @@ use crate::node::start::founding::{RECOVERED, mark};
 use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
-use crate::types::{ClusterId, HardState, LogId, Micros, NodeId, ReplicaId, WriteId};
+use crate::types::{ClusterId, HardState, LogId, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::{Append, DirFiles, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, Write};
 
 /// The smallest segment size; the node sets its own when it starts.
