@@ -1,7 +1,7 @@
 //! What the attempts at a round hear, also those that are given up before they end.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
 
 use crate::client::error::ClientError;
 use crate::client::failures::CommandReply;

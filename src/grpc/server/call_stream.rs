@@ -3,9 +3,9 @@
 //! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
 //! caller's sends then wait, and its stream takes bounded memory.
 //!
-//! A message is started in parts while the [window of commands](super::overload::command_window) or that of its caller's
-//! [name](super::overload::names) is full, or the edge is [overloaded](super::overload). So the items of different
-//! streams take turns.
+//! A message is started in parts while the [window of commands](super::overload::command_window) or that of its
+//! caller's [name](super::overload::names) is full, or the edge is [overloaded](super::overload). So the items of
+//! different streams take turns.
 
 use std::collections::VecDeque;
 use std::future::{poll_fn, ready};
