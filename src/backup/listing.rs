@@ -13,17 +13,18 @@ pub(crate) struct Damaged {
     pub(crate) why: String,
 }
 
-/// A backup in a list.
+/// A backup that a node keeps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Listed {
+#[non_exhaustive]
+pub struct Listed {
     /// The name of the backup.
-    pub(crate) id: BackupId,
+    pub id: BackupId,
     /// Bytes of its file.
-    pub(crate) size: u64,
+    pub size: u64,
     /// What the backup contains.
-    pub(crate) info: BackupInfo,
+    pub info: BackupInfo,
     /// How its state is compressed.
-    pub(crate) compression: Compression,
+    pub compression: Compression,
 }
 
 /// The backups of a directory, sorted by name.

@@ -42,8 +42,7 @@ pub use install::install_restored;
 pub(crate) use install::replace_blank;
 #[cfg(feature = "grpc")]
 pub(crate) use job::Job;
-#[cfg(feature = "grpc")]
-pub(crate) use listing::Listed;
+pub use listing::Listed;
 pub use restore::{RestoreError, Waiting, restored_directory};
 #[cfg(feature = "server")]
 pub(crate) use store::newest_of;

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 
 use super::compression::{BUFFER, BackupLimits, Compression};
 use super::error::BackupError;
-use super::format::{BackupInfo, HEAD_LEN, Head};
+use super::format::{HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::{Damaged, Listed, Listing};
@@ -110,7 +110,7 @@ impl BackupStore {
                 why: "the checksum of its content does not match".to_owned(),
             });
         }
-        Ok(BackupReader { file, size, sha256, info: head.info() })
+        Ok(BackupReader { file, size, sha256 })
     }
 
     /// Restores a backup into `machine`, which is new, and checks everything.
@@ -311,7 +311,6 @@ pub(crate) struct BackupReader {
     file: File,
     size: u64,
     sha256: [u8; 32],
-    info: BackupInfo,
 }
 
 impl BackupReader {
@@ -323,11 +322,6 @@ impl BackupReader {
     /// SHA-256 of the whole file.
     pub(crate) fn sha256(&self) -> [u8; 32] {
         self.sha256
-    }
-
-    /// Returns what the backup contains.
-    pub(crate) fn info(&self) -> &BackupInfo {
-        &self.info
     }
 
     /// Up to `len` bytes of the file from `offset`; fewer only at its end.
