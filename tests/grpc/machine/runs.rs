@@ -71,7 +71,7 @@ async fn a_run_is_applied_in_order_and_once_up_to_its_first_refused_command() {
     let cluster = TestCluster::start_with(3, builder, |_| Count::default()).await;
     let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
     until("it knows the leader", || follower.leader_id().is_some()).await;
-    let served = Served::start(follower.clone(), |options| options.limits.max_message_bytes = 4096).await;
+    let served = Served::start(follower.clone(), |options| options.limits.max_message_bytes = Some(4096)).await;
     let channel = connect(&served.endpoint(), None).await.expect("a channel");
 
     // It is checked in several pieces, and is longer than a single request may be.
