@@ -47,6 +47,14 @@ groups:
         annotations:
           summary: The clock of node {{ $labels.node }} and log time differ by more than an hour.
           description: Compare the clocks of the nodes, unless the cluster was down for that long.
+      - alert: ConveyorRaftSessionsNearlyFull
+        expr: max by (job, namespace, cluster) (conveyor_raft_sessions) > 90000
+        for: 1m
+        labels:
+          severity: warn
+        annotations:
+          summary: More than 90,000 of the 100,000 possible sessions are open.
+          description: Find the clients that end without closing theirs. A full table gives up only the sessions of pools.
       - alert: ConveyorRaftLeaderChanges
         expr: sum by (job, namespace, cluster) (increase(conveyor_raft_elections_won_total[15m])) > 5
         labels:

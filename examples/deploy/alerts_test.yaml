@@ -358,3 +358,17 @@ tests:
       - {eval_time: 70m, alertname: ConveyorRaftStatesDiffer}
       - {eval_time: 70m, alertname: ConveyorRaftLogTimeJumped}
       - {eval_time: 25m, alertname: ConveyorRaftCallsFail}
+  - name: a table of sessions that is nearly full is reported once for its cluster
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_sessions{node="1"}', values: 90000x5 95000x5}
+      - {series: 'conveyor_raft_sessions{node="2"}', values: 90000x5 95000x5}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: ConveyorRaftSessionsNearlyFull}
+      - eval_time: 8m
+        alertname: ConveyorRaftSessionsNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: warn}
+            exp_annotations:
+              summary: More than 90,000 of the 100,000 possible sessions are open.
+              description: Find the clients that end without closing theirs. A full table gives up only the sessions of pools.

@@ -40,7 +40,8 @@ impl From<LogIndex> for SessionId {
     }
 }
 
-/// Lends sessions, and opens another one when all are in use. Those that it no longer needs expire in the cluster.
+/// Lends sessions, and opens another one when all are in use. Those that it no longer needs expire in the cluster,
+/// or make way for new ones if its table is full.
 #[derive(Debug)]
 pub(crate) struct SessionPool {
     /// The last one is taken first, so that the surplus of a burst stays idle.

@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-use conveyor_raft::ProposeOptions;
+use conveyor_raft::client::{Client, ClientOptions};
 use conveyor_raft::config::limits;
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::{OpenSessionRequest, Overloaded};
 use conveyor_raft::quic::ClientRole;
+use conveyor_raft::{ProposeOptions, RouterCommand};
 use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::common::real_time_guard;
-use crate::support::One;
+use crate::support::{One, identity};
 
-/// A new session never replaces an open one; the refusal says when to retry.
+/// The refusal says when to retry.
 #[tokio::test]
-async fn no_session_opens_at_the_limit_until_one_is_closed() {
+async fn a_full_table_gives_up_only_the_sessions_of_pools() {
     let _guard = real_time_guard();
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
@@ -48,5 +49,21 @@ async fn no_session_opens_at_the_limit_until_one_is_closed() {
         let opened = another().await.expect("there is room");
         one_of_them = opened.into_inner().session;
     }
+
+    // The one free place goes from pool to pool, although none closes its session, and each finds its last one gone.
+    one.node.close_session(one_of_them, options).await.expect("closed");
+    let job = || {
+        let options = ClientOptions::new([one.endpoint()], Some(identity(&one.certs, &one.certs.operator)));
+        Client::new(ClientOptions { deadline: Duration::from_secs(60), ..options }).expect("a client")
+    };
+    let jobs = [job(), job()];
+    for job in jobs.iter().chain(&jobs) {
+        job.propose_once(RouterCommand::Noop).await.expect("applied");
+        one.node.propose_once_within(RouterCommand::Noop, Duration::from_secs(60)).await.expect("applied");
+    }
+    another().await.expect("a pool's session makes way");
+    assert_eq!(another().await.expect_err("no pool has one").code(), Code::ResourceExhausted);
+
+    drop(jobs);
     one.stop().await;
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use prost::Message;
 use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
@@ -16,19 +17,21 @@ use crate::client::hedge::OpenAttempts;
 use crate::client::retry::{Attempt, Attempted, answer_by, retry_harmless};
 use crate::client::{Client, Inner};
 use crate::grpc::details::is_final;
-use crate::grpc::{detail, founding};
+use crate::grpc::{POOLED, detail, founding};
 use crate::proto::{
     CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused,
 };
 use crate::session::pool::SessionId;
 use crate::types::Incarnation;
 
-/// What a call does if the cluster is overloaded, or has no room for another session.
+/// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::client) enum OnOverload {
-    Wait,
-    /// Ends with [`ClientError::Refused`].
-    Fail,
+pub(in crate::client) enum Purpose {
+    /// Opens a session that a full table may give up. An overload ends the call with [`ClientError::Refused`], since
+    /// another session of the pool may become idle.
+    OpenForPool,
+    /// Any other call, which waits out an overload.
+    Other,
 }
 
 /// What the attempts of one call have in common.
@@ -37,7 +40,7 @@ struct SessionCall<Q> {
     message: Q,
     founding: Option<Incarnation>,
     until: Instant,
-    on_overload: OnOverload,
+    purpose: Purpose,
     open_attempts: OpenAttempts,
 }
 
@@ -56,17 +59,17 @@ impl Client {
     pub(in crate::client) async fn open_session_id(
         &self,
         until: Instant,
-        on_overload: OnOverload,
+        purpose: Purpose,
     ) -> Result<SessionId, ClientError> {
         let open = OpenSessionRequest { forward: self.inner.forward };
-        let opening = self.session_call("OpenSession", open, None, until, on_overload);
+        let opening = self.session_call("OpenSession", open, None, until, purpose);
         let opened: Response<OpenSessionResponse> = opening.await?;
         Ok(SessionId { index: opened.get_ref().session, founding: founding::read(opened.metadata()) })
     }
 
     pub(in crate::client) async fn close_session(&self, id: SessionId) -> Result<(), ClientError> {
         let close = CloseSessionRequest { session: id.index, forward: self.inner.forward };
-        match self.session_call("CloseSession", close, id.founding, self.until(), OnOverload::Wait).await {
+        match self.session_call("CloseSession", close, id.founding, self.until(), Purpose::Other).await {
             // Closed by an earlier attempt, or expired.
             Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
             closed => closed.map(|_: Response<CloseSessionResponse>| ()),
@@ -79,14 +82,13 @@ impl Client {
         message: Q,
         founding: Option<Incarnation>,
         until: Instant,
-        on_overload: OnOverload,
+        purpose: Purpose,
     ) -> Result<Response<A>, ClientError>
     where
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let call =
-            SessionCall { method, message, founding, until, on_overload, open_attempts: OpenAttempts::default() };
+        let call = SessionCall { method, message, founding, until, purpose, open_attempts: OpenAttempts::default() };
         retry_harmless(until, || self.session_attempt(&call)).await
     }
 
@@ -95,14 +97,21 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let SessionCall { method, message, founding, until, on_overload, .. } = *call;
+        let SessionCall { method, message, founding, until, purpose, .. } = *call;
         let connection = self.inner.leader.connection(until).await?;
 
         let client = self.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {
             let services = client.inner.session_services();
-            let answer = call_either_service(to.channel(), services, method, message, founding, until);
+            let request = move || {
+                let mut request = request_with_founding(message, founding, until);
+                if purpose == Purpose::OpenForPool {
+                    request.metadata_mut().insert(POOLED, MetadataValue::from_static("1"));
+                }
+                request
+            };
+            let answer = call_either_service(to.channel(), services, method, request);
             let leader = &client.inner.leader;
             match answer_by(until, answer).await {
                 Ok(answer) => {
@@ -110,7 +119,7 @@ impl Client {
                     Ok(Attempt::Answered(answer))
                 }
                 Err(status) if is_missing_route(&status) => leader.go_around(&to, &status).await,
-                Err(status) if ends_call(&status, on_overload) => Err(ClientError::Refused(Box::new(status))),
+                Err(status) if ends_call(&status, purpose) => Err(ClientError::Refused(Box::new(status))),
                 Err(status) => leader.after_failure(&to, status).await,
             }
         };
@@ -119,10 +128,10 @@ impl Client {
     }
 }
 
-fn ends_call(status: &Status, on_overload: OnOverload) -> bool {
+fn ends_call(status: &Status, purpose: Purpose) -> bool {
     is_final(status)
         || detail::<SessionRefused>(status).is_some()
-        || on_overload == OnOverload::Fail && detail::<Overloaded>(status).is_some()
+        || purpose == Purpose::OpenForPool && detail::<Overloaded>(status).is_some()
 }
 
 /// Makes one call, at the second service if the node lacks the first.
@@ -130,21 +139,17 @@ pub(in crate::client) async fn call_either_service<Q, A>(
     channel: Channel,
     [first, second]: [&'static str; 2],
     method: &'static str,
-    message: Q,
-    founding: Option<Incarnation>,
-    until: Instant,
+    request: impl Fn() -> Request<Q>,
 ) -> Result<Response<A>, Status>
 where
     Q: Message + Copy + 'static,
     A: Message + Default + 'static,
 {
-    let request = request_with_founding(message, founding, until);
-    match unary(channel.clone(), first, method, request).await {
+    match unary(channel.clone(), first, method, request()).await {
         Err(status) if status.code() == Code::Unimplemented => {}
         answer => return answer,
     }
-    let request = request_with_founding(message, founding, until);
-    unary(channel, second, method, request).await
+    unary(channel, second, method, request()).await
 }
 
 async fn unary<Q: Message + 'static, A: Message + Default + 'static>(

@@ -7,8 +7,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::calls::{OnOverload, call_either_service};
-use super::position::{Command, Position};
+use super::calls::{Purpose, call_either_service};
+use super::position::{Command, Position, request_with_founding};
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{pause, time_left};
@@ -47,8 +47,8 @@ impl Client {
     }
 
     /// Closes the sessions that the client and its clones keep for `propose_once` and batches, except those in use.
-    /// Await this before your program ends, since all clients share the cluster's limit of sessions. Later calls open
-    /// new ones.
+    /// Await this before your program ends, since all clients share the cluster's limit of sessions, and only from
+    /// feature level 5 on does a full table give them up. Later calls open new ones.
     ///
     /// A session that cannot be closed within the deadline expires after ten minutes. Dropping the last clone also
     /// closes the sessions, but only in the background, while the runtime and the connection last.
@@ -93,7 +93,7 @@ impl Client {
     async fn open_pooled_session(&self, turn: Turn, until: Instant) -> Result<PooledSession, ClientError> {
         let open = || {
             let client = self.clone();
-            async move { client.open_session_id(until, OnOverload::Fail).await }
+            async move { client.open_session_id(until, Purpose::OpenForPool).await }
         };
         let mut overload = None;
         let pause_after = |error: &ClientError| {
@@ -134,14 +134,12 @@ impl Drop for Inner {
         let until = Instant::now() + self.deadline;
         for (id, _) in idle {
             // Another node may lead by now.
-            let request = CloseSessionRequest { session: id.index, forward: true };
+            let close = CloseSessionRequest { session: id.index, forward: true };
             runtime.spawn(call_either_service::<_, CloseSessionResponse>(
                 link.channel(),
                 self.session_services(),
                 "CloseSession",
-                request,
-                id.founding,
-                until,
+                move || request_with_founding(close, id.founding, until),
             ));
         }
     }

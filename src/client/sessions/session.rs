@@ -7,7 +7,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::calls::OnOverload;
+use super::calls::Purpose;
 use super::numbers::{Reservation, SequenceNumbers};
 use super::position::Position;
 use crate::client::Client;
@@ -55,7 +55,7 @@ impl Client {
     /// # Errors
     /// As [`propose`](Self::propose). An unused session may be left behind; it expires.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
-        let id = self.open_session_id(self.until(), OnOverload::Wait).await?;
+        let id = self.open_session_id(self.until(), Purpose::Other).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
         self.inner.in_use.declare_budget("numbers of sessions' commands", &numbers, open);
@@ -79,7 +79,7 @@ impl Client {
 
             let keep = KeepAliveRequest { session, forward: self.inner.forward };
             let kept = self
-                .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), OnOverload::Wait)
+                .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), Purpose::Other)
                 .await;
             // The next command gets the refusal. Other errors are retried at the next check.
             if matches!(kept, Err(ClientError::Refused(status)) if status.code() != Code::Unimplemented) {

@@ -6,8 +6,8 @@ use tonic::{Request, Response, Status};
 use crate::config::limits;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::grpc::deadline::Deadline;
-use crate::grpc::founding;
 use crate::grpc::status::{failure_at, not_leader_now, status};
+use crate::grpc::{POOLED, founding};
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, OpenSessionRequest,
@@ -21,7 +21,11 @@ pub(crate) async fn open<S>(
     request: Request<OpenSessionRequest>,
 ) -> Result<Response<OpenSessionResponse>, Status> {
     let deadline = Deadline::of(&request);
-    let opened = node.open_session(options(deadline, request.into_inner().forward)).await;
+    let options = options(deadline, request.get_ref().forward);
+    let opened = match request.metadata().contains_key(POOLED) {
+        true => node.open_for_pool(options).await,
+        false => node.open_session(options).await,
+    };
     let session = opened.map_err(|error| failed(node, error, deadline))?;
     Ok(founding::response(OpenSessionResponse { session }, node.founding()))
 }

@@ -305,6 +305,7 @@ fn system<R>(
             let opened = sessions.open(context.index, context.time_us, level);
             (opened, TOO_MANY_SESSIONS)
         }
+        SystemEntry::OpenPooled => (sessions.open_as(context.index, context.time_us, level, true), TOO_MANY_SESSIONS),
         SystemEntry::CloseSession(session) => (sessions.close(session, context.time_us), expired),
         SystemEntry::KeepAlive(session) => (sessions.keep(session, context.time_us), expired),
     };

@@ -6,7 +6,6 @@ use super::session::{start_timeout, until};
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::error::{Certainty, ProposeError, WaitError};
 use crate::node::proposal::envelope::{InSession, reseal};
-use crate::node::proposal::system_entry::SystemEntry;
 use crate::session::pool::{PooledSession, Turn};
 use crate::session::{Cure, Round, Timeout};
 use crate::state_machine::StateMachine;
@@ -108,7 +107,7 @@ impl<S: StateMachine> RaftNode<S> {
         let mut refusal = ProposeError::Deadline;
         let open = || {
             let known = self.term_and_leader();
-            let opened = self.submit_system(SystemEntry::OpenSession, until(timeout, Instant::now(), true));
+            let opened = self.open_for_pool(until(timeout, Instant::now(), true));
             self.unless_leader_is_replaced(known, opened)
         };
         let pause_after = |error: &ProposeError| {

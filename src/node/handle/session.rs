@@ -38,6 +38,14 @@ impl<S> RaftNode<S> {
         self.submit_system(SystemEntry::OpenSession, options).await
     }
 
+    /// Opens a session that a full table may give up, if the cluster's feature level allows that.
+    pub(crate) fn open_for_pool(
+        &self,
+        options: ProposeOptions,
+    ) -> impl Future<Output = Result<LogIndex, ProposeError>> + Send + use<S> {
+        self.submit_system(SystemEntry::open_for_pool(self.committed_level()), options)
+    }
+
     /// Closes a session and forgets its responses.
     ///
     /// # Errors
@@ -57,7 +65,7 @@ impl<S> RaftNode<S> {
     }
 
     /// Queues an entry at once. The future returns its index, and does not keep the node open.
-    pub(super) fn submit_system(
+    fn submit_system(
         &self,
         entry: SystemEntry,
         options: ProposeOptions,

@@ -98,6 +98,7 @@ impl ProposalMetrics {
 
     /// Starts the timer of an entry of the crate's own.
     pub(crate) fn start_system(&self, entry: &SystemEntry) -> ProposalTimer {
+        let entry = if *entry == SystemEntry::OpenPooled { &SystemEntry::OpenSession } else { entry };
         let command = self.machine.commands.len() + usize::from(entry.kind()) - 1;
         self.start(command)
     }

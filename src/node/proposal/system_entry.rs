@@ -11,20 +11,23 @@
 //! | 1 | opens a session, whose ID is the entry's index | |
 //! | 2 | closes a session | its ID, u64 |
 //! | 3 | keeps an idle session open | its ID, u64 |
+//! | 4 | as 1, for a session that a full table may give up; from feature level 5 on | |
 //!
 //! Version 0 is reserved for queries of other nodes ([`peer_status`](crate::node::handle::peer_status)).
 //!
-//! Kinds 4 to 9 are reserved for sessions. A replica that meets an unknown kind or version has to stop there: if it
+//! Kinds 5 to 9 are reserved for sessions. A replica that meets an unknown kind or version has to stop there: if it
 //! skipped the entry, its state would differ from the others'.
 
 use bytes::Bytes;
 
+use crate::core::LEVEL_5;
 use crate::types::LogIndex;
 
 const VERSION: u8 = 1;
 const OPEN_SESSION: u8 = 1;
 const CLOSE_SESSION: u8 = 2;
 const KEEP_SESSION: u8 = 3;
+const OPEN_POOLED: u8 = 4;
 
 /// An entry that the node applies itself instead of passing it to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +38,8 @@ pub(crate) enum SystemEntry {
     CloseSession(LogIndex),
     /// Keeps an idle session open.
     KeepAlive(LogIndex),
+    /// Opens a session that a full table may give up.
+    OpenPooled,
 }
 
 /// Why a payload is not a system entry that this release knows.
@@ -51,6 +56,11 @@ pub(crate) enum SystemEntryError {
 }
 
 impl SystemEntry {
+    /// What opens the session of a pool, in a cluster that has committed this feature level.
+    pub(crate) fn open_for_pool(level: u32) -> Self {
+        if level >= LEVEL_5 { Self::OpenPooled } else { Self::OpenSession }
+    }
+
     /// The payload.
     pub(crate) fn encode(&self) -> Bytes {
         let mut payload = vec![VERSION, self.kind()];
@@ -66,6 +76,7 @@ impl SystemEntry {
             Self::OpenSession => OPEN_SESSION,
             Self::CloseSession(_) => CLOSE_SESSION,
             Self::KeepAlive(_) => KEEP_SESSION,
+            Self::OpenPooled => OPEN_POOLED,
         }
     }
 
@@ -82,9 +93,10 @@ impl SystemEntry {
         }
         match (*kind, <[u8; 8]>::try_from(body)) {
             (OPEN_SESSION, _) if body.is_empty() => Ok(Self::OpenSession),
+            (OPEN_POOLED, _) if body.is_empty() => Ok(Self::OpenPooled),
             (CLOSE_SESSION, Ok(session)) => Ok(Self::CloseSession(u64::from_le_bytes(session))),
             (KEEP_SESSION, Ok(session)) => Ok(Self::KeepAlive(u64::from_le_bytes(session))),
-            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION, _) => Err(SystemEntryError::Length(*kind)),
+            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION | OPEN_POOLED, _) => Err(SystemEntryError::Length(*kind)),
             _ => Err(SystemEntryError::Kind(*kind)),
         }
     }
@@ -104,6 +116,14 @@ mod tests {
         assert_eq!(SystemEntry::CloseSession(7).encode(), close.as_slice());
         let keep = [1, 3, 7, 0, 0, 0, 0, 0, 0, 0];
         assert_eq!(SystemEntry::KeepAlive(7).encode(), keep.as_slice());
+    }
+
+    #[test]
+    fn a_pool_marks_its_sessions_only_from_level_5_on() {
+        let kinds = [0, 3, 4, 5, 6].map(|level| SystemEntry::open_for_pool(level).encode()[1]);
+        assert_eq!(kinds, [1, 1, 1, 4, 4]);
+        assert_eq!(SystemEntry::decode(&[1, 4]), Ok(SystemEntry::OpenPooled));
+        assert_eq!(SystemEntry::decode(&[1, 4, 0]), Err(SystemEntryError::Length(4)));
     }
 
     #[test]

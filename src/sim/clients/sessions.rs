@@ -185,7 +185,9 @@ impl<W: Workload> Clients<W> {
 
         let Some(session) = client.session else {
             if !sessions.opening.iter().any(|one| one.client == nth) {
-                let answer = put_system(context, SystemEntry::OpenSession, deadline, route);
+                let level = context.published().versions().map_or(0, |versions| versions.level);
+                let entry = if runs_rounds(nth) { SystemEntry::open_for_pool(level) } else { SystemEntry::OpenSession };
+                let answer = put_system(context, entry, deadline, route);
                 sessions
                     .opening
                     .push(Opening { request: Request { node: context.me.node, life, deadline, answer }, client: nth });

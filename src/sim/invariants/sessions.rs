@@ -14,7 +14,9 @@ pub(crate) enum SessionEffect {
     None,
     /// The entry opens a term: time without a leader does not count.
     Term,
-    Opens,
+    Opens {
+        is_pooled: bool,
+    },
     Closes(LogIndex),
     Keeps(LogIndex),
     Command(InSession),
@@ -31,7 +33,8 @@ pub(crate) fn session_effect(entry: &Entry) -> (SessionEffect, Option<u64>) {
             _ => (SessionEffect::None, Some(hash(&entry.payload))),
         },
         EntryKind::System => match SystemEntry::decode(&entry.payload) {
-            Ok(SystemEntry::OpenSession) => (SessionEffect::Opens, None),
+            Ok(SystemEntry::OpenSession) => (SessionEffect::Opens { is_pooled: false }, None),
+            Ok(SystemEntry::OpenPooled) => (SessionEffect::Opens { is_pooled: true }, None),
             Ok(SystemEntry::CloseSession(session)) => (SessionEffect::Closes(session), None),
             Ok(SystemEntry::KeepAlive(session)) => (SessionEffect::Keeps(session), None),
             Err(_) => (SessionEffect::None, None),
@@ -57,6 +60,7 @@ pub(crate) struct SessionCounts {
 struct Known {
     used_us: Micros,
     floor: u64,
+    is_pooled: bool,
     applied: BTreeSet<u64>,
 }
 
@@ -84,8 +88,8 @@ impl SessionModel {
 
         match effect {
             SessionEffect::None | SessionEffect::Term => true,
-            SessionEffect::Opens => {
-                self.open(at);
+            SessionEffect::Opens { is_pooled } => {
+                self.open(at, is_pooled);
                 false
             }
             SessionEffect::Closes(session) => {
@@ -107,12 +111,16 @@ impl SessionModel {
         }
     }
 
-    fn open(&mut self, at: LogIndex) {
+    fn open(&mut self, at: LogIndex, is_pooled: bool) {
         self.expire();
         if self.open.len() == SESSION_LIMITS.most {
-            return;
+            let pooled = self.open.iter().filter(|(_, known)| known.is_pooled);
+            let Some((_, idlest)) = pooled.map(|(session, known)| (known.used_us, *session)).min() else {
+                return;
+            };
+            self.open.remove(&idlest);
         }
-        let known = Known { used_us: self.active_us, floor: 1, applied: BTreeSet::new() };
+        let known = Known { used_us: self.active_us, floor: 1, is_pooled, applied: BTreeSet::new() };
         self.open.insert(at, known);
         self.counts.opened += 1;
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! version u8, 1; log time without a leader u64; sessions u32; for each session, ordered by ID:
-//!   ID u64, last use u64 (active time), floor u64, responses u32 (plus 2^31: it is bound); for each, in order:
-//!     the command's number u64, length u32 (2^32 - 1: the response was not kept), the bytes
+//!   ID u64, last use u64 (active time), floor u64, responses u32 (plus 2^31: it is bound; plus 2^30: it is pooled);
+//!     for each, in order: the command's number u64, length u32 (2^32 - 1: the response was not kept), the bytes
 //! ```
 //! Integers are little-endian, times in microseconds.
 
@@ -24,6 +24,8 @@ const CLIENT_HEAD: u64 = 28;
 const SHORT: usize = 1 << 10;
 /// The bit for [`Client::is_bound`] in the number of responses.
 const BOUND: u32 = 1 << 31;
+/// That for [`Client::is_pooled`].
+const POOLED: u32 = 1 << 30;
 
 pub(super) fn hash_clock(leaderless_us: Micros) -> u128 {
     xxh3_128(&leaderless_us.to_le_bytes())
@@ -161,6 +163,7 @@ impl Client {
             out.extend_from_slice(&word.to_le_bytes());
         }
         let count = self.responses.count() as u32 | if self.is_bound { BOUND } else { 0 };
+        let count = count | if self.is_pooled { POOLED } else { 0 };
         out.extend_from_slice(&count.to_le_bytes());
     }
 
@@ -169,7 +172,7 @@ impl Client {
         let used_us = rest.try_get_u64_le().ok()?;
         let floor = rest.try_get_u64_le().ok()?;
         let count = rest.try_get_u32_le().ok()?;
-        let responses = Responses::decode(rest, count & !BOUND)?;
-        Some(Self { used_us, floor, is_bound: count & BOUND != 0, responses })
+        let responses = Responses::decode(rest, count & !(BOUND | POOLED))?;
+        Some(Self { used_us, floor, is_bound: count & BOUND != 0, is_pooled: count & POOLED != 0, responses })
     }
 }

@@ -8,6 +8,7 @@ pub(crate) use codec::SessionsError;
 pub(crate) use serving::{Serving, Verdict};
 
 mod codec;
+mod eviction;
 mod responses;
 mod serving;
 #[cfg(test)]
@@ -74,6 +75,8 @@ pub(crate) struct Sessions {
     open: OrdMap<LogIndex, Open>,
     /// The sessions ordered by [`Open::noted_us`].
     quiet: OrdSet<(Micros, LogIndex)>,
+    /// The [pooled](Client::is_pooled) sessions in the same order.
+    pooled: OrdSet<(Micros, LogIndex)>,
     /// The session that was used last. A record may be long and commands come in runs, so it is hashed only
     /// when another session is used, or for a digest.
     current: Option<LogIndex>,
@@ -133,6 +136,8 @@ struct Client {
     /// It was opened at feature level 5 or later, so an edge with rules serves it only to the caller that opened it.
     /// The caller of an earlier session knows it by its index, and must be able to go on.
     is_bound: bool,
+    /// A pool has opened it, so a full table may [give it up](eviction).
+    is_pooled: bool,
     /// The stored responses to the commands from `floor` on.
     responses: Responses,
 }
@@ -187,14 +192,24 @@ impl Sessions {
     }
 
     /// Opens a session at entry `index`, where the cluster has this feature level. Returns false if the limit is
-    /// reached: no other session is closed for it, since its client may still have to learn an outcome.
+    /// reached and no session is pooled. The client of any other may still have to learn an outcome.
     pub(crate) fn open(&mut self, index: LogIndex, time_us: Micros, level: u32) -> bool {
+        self.open_as(index, time_us, level, false)
+    }
+
+    /// As [`open`](Self::open), for a session that may be [pooled](Client::is_pooled).
+    pub(crate) fn open_as(&mut self, index: LogIndex, time_us: Micros, level: u32, is_pooled: bool) -> bool {
         self.expire(time_us);
-        if self.open.len() >= self.limits.most {
+        if !self.make_room() {
             return false;
         }
-        let client =
-            Client { used_us: self.active(time_us), floor: 1, is_bound: level >= LEVEL_5, ..Client::default() };
+        let client = Client {
+            used_us: self.active(time_us),
+            floor: 1,
+            is_bound: level >= LEVEL_5,
+            is_pooled,
+            ..Client::default()
+        };
         self.insert_session(index, client);
         true
     }
@@ -280,15 +295,8 @@ impl Sessions {
         while let Some((noted_us, session)) = self.quiet.get_min().copied()
             && is_over(noted_us)
         {
-            self.quiet.remove_min();
-            let open = self.open.get(&session);
-            let used_us = open.map(|open| self.record(session, open).client.used_us);
-            match (used_us, self.open.get_mut(&session)) {
-                (Some(used_us), Some(open)) if !is_over(used_us) => {
-                    open.noted_us = used_us;
-                    self.quiet.insert((used_us, session));
-                }
-                _ => self.remove(session),
+            if is_over(self.note_use(session)) {
+                self.remove(session);
             }
         }
     }
@@ -296,6 +304,7 @@ impl Sessions {
     fn remove(&mut self, session: LogIndex) {
         if let Some(open) = self.open.remove(&session) {
             self.quiet.remove(&(open.noted_us, session));
+            self.pooled.remove(&(open.noted_us, session));
             let record = self.changed.remove(&session).unwrap_or(open.record);
             self.records = self.records.wrapping_sub(record.hash);
             self.bytes -= record.client.encoded_len();
@@ -314,6 +323,9 @@ impl Sessions {
         }
 
         let noted_us = client.used_us;
+        if client.is_pooled {
+            self.pooled.insert((noted_us, session));
+        }
         let record = Record { hash: client.hash(session), client: Arc::new(client) };
         self.quiet.insert((noted_us, session));
         self.records = self.records.wrapping_add(record.hash);
