@@ -148,6 +148,8 @@ fn not_accepted(error: &(dyn Error + 'static)) -> Option<String> {
 /// Turns a TLS error about a certificate into [`NotAccepted`].
 fn classify_tls_error(error: io::Error) -> io::Error {
     use rustls::AlertDescription as Alert;
+    const RESTORED: &str = "the cluster may have been restored, and then its clients need its new CA and certificates";
+
     let inner = error.get_ref();
     let why = match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(Alert::UnknownCA)) => {
@@ -156,9 +158,14 @@ fn classify_tls_error(error: io::Error) -> io::Error {
                 .to_owned()
         }
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
-            "the server's certificate is invalid: UnknownIssuer: this client must trust its CA, and its \
-             intermediates must follow it in the node's file"
-                .to_owned()
+            format!(
+                "the server's certificate is invalid: UnknownIssuer: this client must trust its CA, and its \
+                 intermediates must follow it in the node's file; {RESTORED}"
+            )
+        }
+        // The new CA has the name of the old one.
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::BadSignature)) => {
+            format!("the server's certificate is invalid: BadSignature: it is from another CA; {RESTORED}")
         }
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownRevocationStatus)) => {
             "this client has no revocation list of the server's CA: copy that cluster's newest client-ca.crl beside \

@@ -53,7 +53,7 @@ pub(crate) struct Addresses {
     advertised: String,
     /// The advertised address is from the list, so the host has not asked for it.
     pub(super) advertises_listed: bool,
-    client_endpoint: String,
+    pub(super) client_endpoint: String,
     listed: Vec<Member>,
     single: bool,
     joins: bool,

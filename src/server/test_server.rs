@@ -130,7 +130,7 @@ impl<S: StateMachine> TestServer<S> {
             // A task that fails at once has stopped the node, and the server has its error.
             self.server.wait().await?;
         }
-        self.endpoint = node.status().leader.endpoint;
+        self.endpoint = node.own_client_endpoint();
         Ok(())
     }
 

@@ -135,9 +135,11 @@ async fn certificates_of_nodes_and_foreign_cas_are_refused() {
     let (endpoint, other) = (one.endpoint(), certificates());
 
     // Another cluster's operator: neither trusts the other's CA.
-    let stranger = identity(&other, &other.operator);
-    let refused = connect(&endpoint, Some(&stranger)).await;
-    assert_matches!(refused, Err(ConnectError::Certificate { .. }));
+    let renamed = conveyor_raft::quic::certs::generate("renamed", &[1], &[]).expect("certificates");
+    for other in [&other, &renamed] {
+        let refused = connect(&endpoint, Some(&identity(other, &other.operator))).await;
+        assert_matches!(refused, Err(ConnectError::Certificate { why, .. }) if why.contains("may have been restored"));
+    }
 
     // A node's certificates are no client's.
     for pair in [&one.certs.nodes[0].edge, &one.certs.nodes[0].peer] {

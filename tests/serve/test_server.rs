@@ -123,6 +123,19 @@ async fn a_server_starts_again_on_its_data_and_keeps_its_clients() -> Outcome {
 }
 
 #[tokio::test]
+async fn a_second_server_on_the_same_data_gives_its_clients_its_own_port() -> Outcome {
+    let _guard = waiting_guard();
+    let folder = crate::common::clusters::folder();
+    let settings = format!("node.data_dir = '{}'", folder.path().join("data").display());
+    for count in [1, 2] {
+        let server = TestServer::start_with(shop(), &settings).await;
+        assert_eq!(StockClient::from(server.client(Role::Writer)).propose_once(&add("nails", 1)).await?, count);
+        server.server().stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_router_serves_too() -> Outcome {
     let _guard = waiting_guard();
     let server = TestServer::start(ServerBuilder::router()).await;

@@ -44,6 +44,12 @@ pub(crate) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo 
 
 /// # Members
 impl<S> RaftNode<S> {
+    /// The client endpoint with which this node was started. The configuration may still have an earlier one.
+    #[cfg(all(feature = "server", feature = "testing"))]
+    pub(crate) fn own_client_endpoint(&self) -> String {
+        self.context().addresses.as_ref().map(|addresses| addresses.client_endpoint.clone()).unwrap_or_default()
+    }
+
     /// The configuration in force on this node (the newest in its log) and its index; none while
     /// the node belongs to no cluster.
     ///
