@@ -3,7 +3,10 @@
 pub(crate) mod consumer;
 pub(crate) mod state;
 
+use std::collections::HashMap;
 use std::process::ExitCode;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use conveyor_raft::InMemory;
 use conveyor_raft::client::ClientOptions;
@@ -24,6 +27,26 @@ fn authorize(caller: &Caller, command: &Command) -> Result<(), String> {
     }
 }
 
+/// Lets each caller open ten accounts at once, and then one a minute. Each node counts by itself.
+fn quota() -> impl Fn(&Caller, &Command) -> Result<(), Duration> {
+    const COST: Duration = Duration::from_secs(60);
+    // When each caller will have its whole quota again.
+    let restored = Mutex::new(HashMap::<String, Instant>::new());
+
+    move |_, command| {
+        let Action::Open { .. } = command.action else { return Ok(()) };
+        let now = Instant::now();
+        let mut restored = restored.lock().expect("nothing panics under the lock");
+        let restored = restored.entry(command.caller.clone()).or_insert(now);
+        let used = restored.saturating_duration_since(now) + COST;
+        if used > 10 * COST {
+            return Err(used - 10 * COST);
+        }
+        *restored = now + used;
+        Ok(())
+    }
+}
+
 fn balance(caller: &Caller, ledger: &Ledger, account: String) -> Result<u64, Status> {
     let balance = caller.name().and_then(|name| ledger.balance(name, &account));
     balance.ok_or_else(|| Status::permission_denied("you have no account of this name"))
@@ -40,6 +63,7 @@ pub(crate) fn server() -> ServerBuilder<InMemory<Ledger>> {
     ServerBuilder::new(InMemory::<Ledger>::default)
         .stamp(stamp)
         .authorize(authorize)
+        .throttle(quota())
         .typed_queries_with_caller(balance)
         .serve_watches()
         .authorize_watches(authorize_watch)

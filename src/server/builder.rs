@@ -216,6 +216,31 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
+    /// Lets you put off a client's command, for example to keep a quota. If `throttle` returns a delay, the command is
+    /// refused as an overload with the budget `Quota`, and the Rust client sends it again after that delay, unless its
+    /// deadline comes first. A delay above a day counts as a day. If you add several rules, all must pass.
+    ///
+    /// `throttle` sees each attempt at a valid command that [`authorize`](Self::authorize) has let pass at this node,
+    /// also one that repeats an applied command. It must not block, and a panic refuses the command for good.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, server::ServerBuilder};
+    /// # fn is_rush_hour() -> bool { true }
+    /// # fn example<S: StateMachine>(builder: ServerBuilder<S>) {
+    /// let builder = builder.throttle(|caller, _command| match caller.name() {
+    ///     Some("import") if is_rush_hour() => Err(std::time::Duration::from_secs(1)),
+    ///     _ => Ok(()),
+    /// });
+    /// # }
+    /// ```
+    pub fn throttle(
+        mut self,
+        throttle: impl Fn(&Caller, &S::Command) -> Result<(), Duration> + Send + Sync + 'static,
+    ) -> Self {
+        self.host.handlers.add_throttle::<S>(throttle);
+        self
+    }
+
     /// Adds a task of your own, such as an HTTP API or work of the leader. `task` is spawned for each node that the
     /// server starts, so it runs again after a restore and after a skipped entry. It may end early.
     ///

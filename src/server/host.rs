@@ -122,12 +122,12 @@ impl Host {
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
             ));
         }
-        let Handlers { checks, stamps, watch_checks, answers_by_caller, .. } = &self.handlers;
-        let has_rules = *answers_by_caller || !(checks.is_empty() && stamps.is_empty() && watch_checks.is_empty());
+        let Handlers { checks, stamps, throttles, watch_checks, answers_by_caller, .. } = &self.handlers;
+        let has_rules = *answers_by_caller || checks.len() + stamps.len() + throttles.len() + watch_checks.len() > 0;
         if self.router.is_some() && has_rules {
             return Err(Failure::new(
-                "`authorize`, `authorize_watches`, `stamp` and queries that know their caller do not work with \
-                 Conveyor's router: use roles",
+                "`authorize`, `authorize_watches`, `stamp`, `throttle` and queries that know their caller do not \
+                 work with Conveyor's router: use roles",
             ));
         }
         if self.serves_watches {

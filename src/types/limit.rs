@@ -8,7 +8,7 @@ macro_rules! limits {
         pub enum Limit { $(#[doc = $text] #[error($text)] $name,)* }
 
         impl Limit {
-            /// How long a refused caller should wait. For `ApplyTime` this is the least.
+            /// How long a refused caller should wait. For `ApplyTime` and `Quota` this is the least.
             pub(crate) const fn retry_after_ms(self) -> u64 {
                 match self { $(Self::$name => $retry_after_ms,)* }
             }
@@ -40,4 +40,5 @@ limits! {
     Downloads, 1000, "too many backups are being downloaded";
     LongLists, 1000, "too many concurrent requests for long lists";
     Descriptions, 1000, "too many concurrent requests for descriptions";
+    Quota, 1, "the caller has used up its quota at this service";
 }

@@ -15,7 +15,7 @@ use conveyor_raft::proto::machine_commands_client::MachineCommandsClient;
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
 use conveyor_raft::proto::{
     CallOutcomes, CloseSessionRequest, InSession, KeepAliveRequest, MachineProposeRequest, MachineReadRequest,
-    MachineSubmitRequest, OpenSessionRequest, ReadItem, ReadItems, SessionRefused, SubmitItem, SubmitItems,
+    MachineSubmitRequest, OpenSessionRequest, Overloaded, ReadItem, ReadItems, SessionRefused, SubmitItem, SubmitItems,
 };
 use conveyor_raft::quic::Secret;
 use conveyor_raft::server::{Server, ServerBuilder, TestServer};
@@ -192,6 +192,29 @@ async fn a_stamped_command_is_checked_as_any_other() -> Outcome {
     let refused = service.propose(MachineProposeRequest { command: misspelt, forward: false }).await;
     assert_eq!(refused.expect_err("an unknown field").code(), Code::InvalidArgument);
     assert_eq!(node.status().last, last);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_caller_beyond_its_quota_of_accounts_is_told_when_to_come_back() -> Outcome {
+    let _guard = waiting_guard();
+    let server = funded(example::server(), "").await;
+    let bob = channel(&server.client_options(Role::Writer, "bob"), 0).await;
+    let mut opened = 0;
+    let refused = loop {
+        let request = MachineProposeRequest { command: encoded(&open(&format!("bob-{opened}"))), forward: false };
+        match MachineClient::new(bob.clone()).propose(request).await {
+            Ok(_) => opened += 1,
+            Err(refused) => break refused,
+        }
+        assert!(opened < 20, "there is no quota");
+    };
+
+    let overloaded: Overloaded = detail(&refused).expect("an overload");
+    assert_eq!((refused.code(), overloaded.budget.as_str()), (Code::ResourceExhausted, "Quota"));
+    assert!(opened >= 10 && overloaded.retry_after_ms <= 60_000, "{opened}, {overloaded:?}");
+    assert_eq!(submit(&bob, None, &charge("shop")).await, Ok(Err(Refusal::NotYourAccount)));
+    assert_eq!(client(&server, Role::Writer, "ann").propose(&open("holidays")).await?, Ok(()));
     Ok(())
 }
 
@@ -396,7 +419,9 @@ async fn a_session_works_at_every_node_after_a_restart_and_under_a_new_secret() 
 async fn the_router_does_not_start_with_a_rule_that_it_would_ignore() {
     let site = Site::new(1);
     let router = || ServerBuilder::router().settings_file(site.config(1));
-    for builder in [router().stamp(|_, _| Ok(())), router().authorize_watches(|_, _| Ok(()))] {
+    for builder in
+        [router().stamp(|_, _| Ok(())), router().throttle(|_, _| Ok(())), router().authorize_watches(|_, _| Ok(()))]
+    {
         let refused = builder.start().await.expect_err("refused").to_string();
         assert!(refused.contains("use roles"), "{refused}");
     }

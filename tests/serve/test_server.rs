@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use conveyor_raft::ReadConsistency::Linearizable;
 use conveyor_raft::client::{ClientError, TypedClient};
@@ -75,6 +76,36 @@ async fn clients_of_each_role_and_name_meet_the_rules_and_queries_of_the_host() 
     let bank = StockClient::new(server.client_options(Role::Writer, "bank"))?;
     assert_eq!(bank.propose_once(&add("gold", 1)).await?, 2);
     assert_eq!(client(Role::Reader).query("gold", Linearizable).await?.1, Some(2));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_client_waits_out_the_delays_of_a_rule_and_keeps_the_order_of_its_batch() -> Outcome {
+    const DELAY: Duration = Duration::from_millis(30);
+
+    let _guard = waiting_guard();
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let attempts = Arc::clone(&seen);
+    let builder = shop().throttle(move |_, (item, count)| {
+        assert_ne!(item, "fireworks");
+        let mut attempts = attempts.lock().expect("no panic");
+        attempts.push(*count);
+        let is_early = attempts.iter().filter(|seen| *seen == count).count() < 3;
+        if item == "gold" && is_early { Err(DELAY) } else { Ok(()) }
+    });
+    let server = TestServer::start(builder).await;
+    let client = StockClient::from(server.client(Role::Writer));
+
+    let begun = Instant::now();
+    assert_eq!(client.propose_once(&add("gold", 1)).await?, 1);
+    assert!(begun.elapsed() >= 2 * DELAY);
+    let batch = [add("nails", 2), add("gold", 3), add("nails", 4)];
+    assert_eq!(client.propose_batch(&batch).await?, [Some(2), Some(4), Some(6)]);
+    let seen = seen.lock().expect("no panic").clone();
+    let before_last = seen.iter().take_while(|count| **count != 4).filter(|count| **count == 3);
+    assert!(before_last.count() >= 3, "a command behind a delay takes no quota: {seen:?}");
+
+    assert_denied(client.propose_once(&add("fireworks", 1)).await, "panicked");
     Ok(())
 }
 

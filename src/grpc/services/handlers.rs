@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -30,6 +31,8 @@ type Answer = dyn Fn(&Caller, &AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send
 type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
 /// The host's change of a client's command, which may also refuse it.
 type Stamp = dyn Fn(&Caller, &mut dyn Any) -> Result<(), String> + Send + Sync;
+/// The host's quota for a client's command. Its error is how long the client should wait.
+type Throttle = dyn Fn(&Caller, &dyn Any) -> Result<(), Duration> + Send + Sync;
 /// The host's check of one prefix of a watch.
 type WatchCheck = dyn Fn(&Caller, &str) -> Result<(), String> + Send + Sync;
 
@@ -72,6 +75,7 @@ impl Origin {
 pub(super) enum Refusal {
     Invalid(CommandError),
     Denied(String),
+    Later(Duration),
 }
 
 /// The typed steps of commands and queries. Every type parameter here has to be the node's state machine.
@@ -87,6 +91,7 @@ pub(crate) struct Handlers {
     pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
     pub(crate) stamps: Vec<Arc<Stamp>>,
+    pub(crate) throttles: Vec<Arc<Throttle>>,
     pub(crate) watch_checks: Vec<Arc<WatchCheck>>,
     /// Set if there are stamps or checks.
     pub(crate) session_ids: Option<Arc<SessionIds>>,
@@ -107,6 +112,7 @@ impl Handlers {
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
             stamps: Vec::new(),
+            throttles: Vec::new(),
             watch_checks: Vec::new(),
             session_ids: None,
             allows_unknown_fields: false,
@@ -138,6 +144,16 @@ impl Handlers {
     ) {
         self.stamps.push(Arc::new(move |caller, command| {
             stamp(caller, command.downcast_mut().expect("a node has one type of command"))
+        }));
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn add_throttle<S: StateMachine>(
+        &mut self,
+        throttle: impl Fn(&Caller, &S::Command) -> Result<(), Duration> + Send + Sync + 'static,
+    ) {
+        self.throttles.push(Arc::new(move |caller, command| {
+            throttle(caller, command.downcast_ref().expect("a node has one type of command"))
         }));
     }
 
@@ -185,6 +201,9 @@ impl Handlers {
         }
 
         self.check(sent.caller, &command).map_err(Refusal::Denied)?;
+        if !self.throttles.is_empty() && payload.is_ok() {
+            self.throttle(sent.caller, &command)?;
+        }
         let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
         Ok((kind, payload))
     }
@@ -195,6 +214,11 @@ impl Handlers {
 
     fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
         ask_host("authorize", || self.checks.iter().try_for_each(|check| check(caller, command)))
+    }
+
+    fn throttle(&self, caller: &Caller, command: &dyn Any) -> Result<(), Refusal> {
+        let ask = || Ok(self.throttles.iter().try_for_each(|throttle| throttle(caller, command)));
+        ask_host("throttle", ask).map_err(Refusal::Denied)?.map_err(Refusal::Later)
     }
 
     pub(super) fn check_watch(&self, caller: &Caller, prefixes: &[String]) -> Result<(), String> {
@@ -230,6 +254,6 @@ fn read_answer<S: StateMachine>(
 }
 
 /// Runs rules of the host. A panic is a refusal.
-fn ask_host(method: &'static str, rules: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+fn ask_host<T>(method: &'static str, rules: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     guarded(method, rules).unwrap_or_else(|_| Err(RULE_PANICKED.to_owned()))
 }

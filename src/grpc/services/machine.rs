@@ -22,12 +22,17 @@ use super::consistency::Wanted;
 use super::handlers::{Accepted, ClientCommand, Handlers, Origin, Refusal};
 use super::queries::Queries;
 use super::sessions;
+use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
+use crate::types::Limit;
+
+/// The longest delay that a client hears of, which is a day. It has to add the delay to its clock.
+const MAX_DELAY_MS: u128 = 86_400_000;
 
 // The paths of the unary calls that take the fast path.
 pub(crate) const PROPOSE: &str = "/conveyor.raft.v1.Machine/Propose";
@@ -116,6 +121,11 @@ impl MachineService {
             Err(Refusal::Invalid(error)) => Err(failed(error.into())),
             // Clients of every release take this code as final, and as proof that nothing was applied.
             Err(Refusal::Denied(why)) => Err(Status::permission_denied(why)),
+            Err(Refusal::Later(delay)) => {
+                // Rounded up, since a caller that is early would be refused again.
+                let retry_after_ms = delay.as_nanos().div_ceil(1_000_000).clamp(1, MAX_DELAY_MS) as u64;
+                Err(failed(ProposeError::Overloaded { limit: Limit::Quota, retry_after_ms }))
+            }
         }
     }
 

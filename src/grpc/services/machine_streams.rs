@@ -75,6 +75,7 @@ impl MachineStreams {
             origin,
             proposals: Proposals::new(machine.node.clone(), proposer),
             last_session: None,
+            has_refused: false,
         };
         let mut response = self.0.streams.open(commands, inbox)?;
         response.metadata_mut().insert(TAKES_RUNS, 1_u16.into());
@@ -160,6 +161,8 @@ struct CommandStream {
     proposals: Proposals<(OpenCall, Deadline)>,
     /// The session of the last ordered command, as its caller has named it and as its index.
     last_session: Option<(u64, LogIndex)>,
+    /// Whether an ordered command has failed its checks, so that no later one is appended.
+    has_refused: bool,
 }
 
 impl CommandStream {
@@ -179,6 +182,10 @@ impl CommandStream {
         if deadline.left().is_zero() {
             let late = ProposeError::Deadline;
             return Err(sessions::failed(&machine.node, late, deadline));
+        }
+        // It would use up the quota for which the refused command waits.
+        if self.has_refused && !item.unordered && !machine.handlers.throttles.is_empty() {
+            return Err(sessions::failed(&machine.node, ProposeError::Overtaking, deadline));
         }
         if item.session.is_some() && !item.founding.is_empty() {
             let named = founding::from_bytes(&item.founding);
@@ -243,6 +250,7 @@ impl Calls for CommandStream {
             match learnt.and_then(|()| self.accept(item, encoded.len(), deadline, own_founding)) {
                 Ok(proposal) => self.proposals.submit((call, deadline), proposal).await,
                 Err(status) => {
+                    self.has_refused |= !unordered;
                     self.proposals.note_refusal(unordered);
                     call.answer(Err(status), outbox);
                 }
