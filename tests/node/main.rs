@@ -5,6 +5,7 @@ mod addresses;
 mod batches;
 #[path = "../common/mod.rs"]
 mod common;
+mod compression;
 #[cfg(feature = "testing")]
 mod conformance;
 mod dependencies;
