@@ -36,7 +36,7 @@ async fn each_member_stores_a_batch_compressed_and_replays_it_without_the_settin
         nodes.push(places.start(config(node)).await.expect("it starts"));
     }
     for node in &nodes {
-        until("the replay", || node.status().applied >= last).await;
+        until("the replay", || node.status().applied_index >= last).await;
         assert_eq!(node.state().await.services.len(), COMMANDS);
     }
     for node in nodes {
