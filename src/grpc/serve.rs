@@ -690,8 +690,7 @@ fn reflect(others: Reflection<'static>, roles: &Roles, limits: EdgeLimits) -> Re
     let service = InterceptedService::new(service, require(roles, Role::Reader));
     let v1alpha = tower::util::MapRequest::new(service.clone(), from_v1alpha);
     let path = route_of("grpc.reflection.v1alpha.ServerReflection");
-    let router = Routes::new(service).into_axum_router();
-    Ok(router.route_service(&path, v1alpha).into())
+    Ok(Routes::new(service).into_axum_router().route_service(&path, v1alpha).into())
 }
 
 /// Starts the background tasks.

@@ -33,6 +33,47 @@ const LEAVES: &[&str] = &["config::limits", "config::ConfigError"];
 /// The one arrow that points up: the default state machine of `RaftNode` and its kin.
 const DEFAULT_MACHINE: (&str, &str) = ("src/node/mod.rs", "router::RouterStateMachine");
 
+/// Conveyor is an ordinary user of the library, so only these places name it or its router, beside `DEFAULT_MACHINE`.
+const OF_CONVEYOR: [&str; 4] = ["src/conveyor/", "src/commands/conveyor/", "src/lib.rs", "src/bin/"];
+
+/// The files that do not keep that rule yet. Add none.
+const STILL_NAME_THE_ROUTER: &[&str] = &[
+    "src/client/connections/leader.rs",
+    "src/client/mod.rs",
+    "src/client/pages.rs",
+    "src/client/propose.rs",
+    "src/client/reads.rs",
+    "src/client/records.rs",
+    "src/client/sessions/batch.rs",
+    "src/client/sessions/batch_calls.rs",
+    "src/client/sessions/numbered.rs",
+    "src/client/sessions/once.rs",
+    "src/client/sessions/session.rs",
+    "src/client/streams/items.rs",
+    "src/client/watches/mod.rs",
+    "src/client/watches/router.rs",
+    "src/commands/host/mod.rs",
+    "src/commands/input/mod.rs",
+    "src/commands/mod.rs",
+    "src/commands/propose.rs",
+    "src/commands/query.rs",
+    "src/commands/router_help.rs",
+    "src/commands/shared.rs",
+    "src/commands/top.rs",
+    "src/commands/wal.rs",
+    "src/commands/watch.rs",
+    "src/config.rs",
+    "src/node/start/launch.rs",
+    "src/server/builder.rs",
+    "src/server/host.rs",
+    "src/server/metrics.rs",
+    "src/server/program/backup.rs",
+    "src/server/program/recover.rs",
+    "src/server/program/upgrade_check.rs",
+    "src/sim/mod.rs",
+    "src/sim/workload.rs",
+];
+
 /// What the core must not know of: it has no clock, no randomness, no file and no socket.
 const NOT_IN_CORE: &[&str] =
     &["tokio", "quinn", "getrandom", "rustix", "Instant", "SystemTime", "fs", "net", "thread", "env", "process"];
@@ -77,6 +118,7 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
             }
         }
         forbidden_words(source, module, &mut found);
+        names_of_conveyor(source, &mut found);
     }
     found
 }
@@ -89,9 +131,6 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
     }
     if module == "core" && top != "types" {
         return Some(format!("core uses {used}; it may use nothing but types"));
-    }
-    if module == "grpc" && top == "router" {
-        return Some(format!("grpc uses {used}; the edge serves any state machine"));
     }
     match layer(top) {
         Some(below) if below < own => None,
@@ -111,6 +150,25 @@ fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
     for word in forbidden {
         for offset in words(&source.live, word) {
             found.push(format!("{}: {word} in {module}", source.at(offset)));
+        }
+    }
+}
+
+/// Finds the lines of code that name the router or Conveyor's modules. A module may declare the part that Conveyor adds
+/// to it, and pass on that part's public names.
+fn names_of_conveyor(source: &Source, found: &mut Vec<String>) {
+    let path = source.path.as_str();
+    if OF_CONVEYOR.iter().chain(STILL_NAME_THE_ROUTER).any(|place| path.starts_with(place)) {
+        return;
+    }
+
+    for (line, number) in source.live.lines().zip(1..) {
+        let is_allowed = line == "mod conveyor;"
+            || line.starts_with("pub use conveyor::")
+            || path == DEFAULT_MACHINE.0 && line.contains(DEFAULT_MACHINE.1);
+        let line = line.replace("into_axum_router", "");
+        if !is_allowed && (line.to_lowercase().contains("router") || words(&line, "conveyor").next().is_some()) {
+            found.push(format!("{path}:{number}: only Conveyor's own files may name it or its router"));
         }
     }
 }
@@ -159,8 +217,10 @@ mod tests {
             ("src/state_machine/mod.rs", "use std::collections::HashMap;"),
             ("src/conveyor/router/state/mod.rs", "use hashbrown::HashTable;"),
             ("src/node/mod.rs", "use crate::RaftConfig;"),
-            ("src/node/handle.rs", "use crate::router::RouterStateMachine;"),
             ("src/grpc/serve.rs", "use crate::router::RouterState;"),
+            ("src/client/typed.rs", "use crate::proto::router_client::RouterClient;"),
+            ("src/commands/status.rs", "fn run(knows_router: bool) {}"),
+            ("src/commands/status.rs", "use super::conveyor::fleet;"),
             ("src/server/start.rs", "use super::program::output;"),
             ("src/novel.rs", ""),
         ] {
@@ -180,6 +240,7 @@ mod tests {
             ("src/node/mod.rs", "use crate::{wal::{self, Log}, quic};"),
             ("src/core/mod.rs", "use crate::types::*;\nuse crate::core::Message;"),
             ("src/node/mod.rs", "type Default = crate::router::RouterStateMachine;"),
+            ("src/commands/mod.rs", "mod conveyor;\npub use conveyor::run_program;"),
             ("src/bin/conveyor-raft/main.rs", "use crate::args::Args;"),
         ] {
             assert_eq!(of(path, text), [""; 0], "{path}: {text}");

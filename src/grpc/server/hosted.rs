@@ -92,7 +92,7 @@ impl Hosted {
     pub(crate) fn add_to(&self, routes: Routes, roles: &Roles) -> Result<Routes, EdgeError> {
         self.check(|name| RESERVED.iter().any(|prefix| name.starts_with(prefix)))?;
 
-        let mut router = routes.into_axum_router();
+        let mut all = routes.into_axum_router();
         for (name, role, service) in self.services.iter().cloned() {
             let roles = roles.clone();
             let check = move |mut call: tonic::Request<()>| {
@@ -105,9 +105,9 @@ impl Hosted {
 
             let service =
                 InterceptedService::new(service, check).map_request(|request: Request<_>| request.map(Body::new));
-            router = router.route_service(&route_of(&name), service);
+            all = all.route_service(&route_of(&name), service);
         }
-        Ok(router.into())
+        Ok(all.into())
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = String> {
