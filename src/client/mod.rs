@@ -81,17 +81,17 @@
 
 mod at_leader;
 mod connections;
+#[path = "../conveyor/client/mod.rs"]
+mod conveyor;
 mod error;
 mod failures;
 mod foundings;
 mod hedge;
 mod machine;
 mod machine_attempts;
-mod pages;
 mod probe;
 mod propose;
 mod reads;
-mod records;
 mod retry;
 mod sessions;
 pub(crate) mod settings;
@@ -109,11 +109,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use conveyor::{Pages, ReadCall, StateAt, WatchNews, Watcher};
 pub use error::ClientError;
 #[cfg(feature = "commands")]
 pub(crate) use machine_attempts::EncodedCommand;
-pub use pages::{Pages, ReadCall};
-pub use reads::StateAt;
 pub use sessions::numbered::{Numbered, NumberedCommand};
 pub use sessions::numbers::BATCH;
 pub use sessions::session::Session;
@@ -121,7 +120,6 @@ pub use settings::ClientSettingsError;
 pub use status::{ClusterStatus, MemberStatus};
 pub use typed::{TypedClient, TypedSession};
 pub use upload::{UploadOptions, upload_backup};
-pub use watches::router::{WatchNews, Watcher};
 pub use watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
 
 use crate::grpc::{ConnectError, EdgeIdentity, check};

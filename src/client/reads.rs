@@ -1,4 +1,4 @@
-//! Reads of the whole state, from any node.
+//! Reads from any node.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -19,78 +19,13 @@ use crate::concurrency::lock;
 use crate::grpc::details::is_final;
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
-use crate::proto::router_client::RouterClient;
-use crate::proto::{
-    Compacted, Consistency, GetStateRequest, ReadOptions, StateRecord, SummaryRequest, SummaryResponse,
-};
+use crate::proto::{Compacted, Consistency, ReadOptions};
 use crate::types::{Incarnation, LogIndex};
 
-/// The whole state at one index.
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct StateAt {
-    /// Index of the last applied entry.
-    pub index: u64,
-    /// Term of that entry.
-    pub term: u64,
-    /// Log time in milliseconds since the Unix epoch.
-    pub time_ms: u64,
-    /// All records, by section and key.
-    pub records: Vec<StateRecord>,
-}
-
-/// Largest part of a state that nodes send.
-const MAX_PART: usize = 8 << 20;
 /// How often a read that waits at every node checks whether they still answer pings.
 const RECHECK_MS: u64 = 250;
 
 impl Client {
-    /// Record counts and digest of the state, from any node.
-    ///
-    /// # Errors
-    /// If no node answered in time, or one refuses the call.
-    pub async fn summary(&self, consistency: ReadConsistency) -> Result<SummaryResponse, ClientError> {
-        let (consistency, at_least_index) = consistency_to_proto(consistency);
-        let message = SummaryRequest { at_least_index, consistency: consistency as i32 };
-        let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
-            let request = attempt.request(message);
-            let mut router = RouterClient::new(attempt.link.channel());
-            async move { router.summary(request).await }
-        });
-        let (response, _) = answered.await?;
-        self.note_index(response.metadata(), response.get_ref().index);
-        Ok(response.into_inner())
-    }
-
-    /// The whole state of the router, from any node. For your own state machine, use
-    /// [`TypedClient::query`](super::TypedClient::query).
-    ///
-    /// # Errors
-    /// If no node answered in time, or one refuses the call.
-    pub async fn state(&self, consistency: ReadConsistency) -> Result<StateAt, ClientError> {
-        let (consistency, at_least_index) = consistency_to_proto(consistency);
-        let message = GetStateRequest { at_least_index, consistency: consistency as i32 };
-        let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
-            let request = attempt.request(message);
-            let mut router = RouterClient::new(attempt.link.channel()).max_decoding_message_size(MAX_PART);
-            async move {
-                let (metadata, mut parts, _) = router.get_state(request).await?.into_parts();
-                let mut state = StateAt::default();
-                while let Some(mut part) = parts.message().await? {
-                    state.index = part.index;
-                    state.term = part.term;
-                    state.time_ms = part.time_ms;
-                    state.records.append(&mut part.records);
-                }
-                Ok((metadata, state))
-            }
-        });
-
-        let ((metadata, state), _) = answered.await?;
-        self.note_index(&metadata, state.index);
-        Ok(state)
-    }
-
     /// Notes the index of a response with this metadata.
     pub(super) fn note_index(&self, metadata: &MetadataMap, index: LogIndex) {
         self.inner.foundings.note(founding::read(metadata), index);
@@ -258,15 +193,11 @@ impl ReadAttempts {
 }
 
 pub(super) fn read_options(consistency: ReadConsistency) -> ReadOptions {
-    let (consistency, at_least_index) = consistency_to_proto(consistency);
-    ReadOptions { consistency: consistency as i32, at_least_index }
-}
-
-fn consistency_to_proto(consistency: ReadConsistency) -> (Consistency, u64) {
-    match consistency {
+    let (consistency, at_least_index) = match consistency {
         ReadConsistency::Local => (Consistency::Local, 0),
         ReadConsistency::AtLeast(index) => (Consistency::AtLeastIndex, index),
         ReadConsistency::Lease => (Consistency::Lease, 0),
         ReadConsistency::Linearizable => (Consistency::Linearizable, 0),
-    }
+    };
+    ReadOptions { consistency: consistency as i32, at_least_index }
 }

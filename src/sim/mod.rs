@@ -33,6 +33,8 @@
 mod apply_cost;
 mod checker;
 mod clients;
+#[path = "../conveyor/sim/mod.rs"]
+mod conveyor;
 mod disk_ledger;
 mod faults;
 mod host;
@@ -59,6 +61,8 @@ mod tests;
 pub use crate::types::random::Random;
 pub use checker::{Action, Answer, Observation};
 #[doc(hidden)]
+pub use conveyor::RouterWorkload;
+#[doc(hidden)]
 pub use disk_ledger::{DiskLedger, DiskLedgerWorkload};
 pub use faults::{FaultCounts, FaultKind, ForwardResult, NodeState};
 pub use options::SimOptions;
@@ -70,4 +74,4 @@ pub use shrink::shrink;
 pub use steady::SteadyCluster;
 pub use workload::Workload;
 #[doc(hidden)]
-pub use workload::{Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers, RouterWorkload};
+pub use workload::{Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers};

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use imbl::{OrdMap, Vector};
 
 use super::checker::{Action, Answer, Observation};
-use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine, StoreError};
 use crate::types::random::Random;
 use crate::wal::MemoryDisk;
@@ -205,29 +204,6 @@ impl Workload for LedgerWorkload {
         Err(format!(
             "client_answers: command {id} is number {position} in the log and was answered as number {response}"
         ))
-    }
-}
-
-/// Registrations for the router's state machine.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RouterWorkload;
-
-impl Workload for RouterWorkload {
-    type Machine = RouterStateMachine;
-
-    fn machine(&self) -> RouterStateMachine {
-        RouterStateMachine::new()
-    }
-
-    fn proposes_by_itself(&self) -> bool {
-        true
-    }
-
-    fn command(&self, id: u64, random: &mut Random) -> RouterCommand {
-        // Few names, so that commands overwrite each other.
-        let name = format!("mask-{}", random.below(20));
-        let endpoint = format!("10.0.{}.{}:{}", id >> 24 & 255, id >> 16 & 255, id & 0xffff | 1);
-        RouterCommand::register_service(name, format!("type-{id}"), endpoint)
     }
 }
 

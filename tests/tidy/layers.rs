@@ -39,19 +39,13 @@ const OF_CONVEYOR: [&str; 4] = ["src/conveyor/", "src/commands/conveyor/", "src/
 /// The files that do not keep that rule yet. Add none.
 const STILL_NAME_THE_ROUTER: &[&str] = &[
     "src/client/connections/leader.rs",
-    "src/client/mod.rs",
-    "src/client/pages.rs",
     "src/client/propose.rs",
-    "src/client/reads.rs",
-    "src/client/records.rs",
     "src/client/sessions/batch.rs",
     "src/client/sessions/batch_calls.rs",
     "src/client/sessions/numbered.rs",
     "src/client/sessions/once.rs",
     "src/client/sessions/session.rs",
     "src/client/streams/items.rs",
-    "src/client/watches/mod.rs",
-    "src/client/watches/router.rs",
     "src/commands/host/mod.rs",
     "src/commands/input/mod.rs",
     "src/commands/mod.rs",
@@ -70,8 +64,6 @@ const STILL_NAME_THE_ROUTER: &[&str] = &[
     "src/server/program/backup.rs",
     "src/server/program/recover.rs",
     "src/server/program/upgrade_check.rs",
-    "src/sim/mod.rs",
-    "src/sim/workload.rs",
 ];
 
 /// What the core must not know of: it has no clock, no randomness, no file and no socket.

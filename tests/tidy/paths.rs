@@ -16,8 +16,12 @@ pub(crate) struct Import {
 pub(crate) fn module_path(path: &str) -> Vec<String> {
     let path = path.strip_prefix("src/").unwrap_or(path);
     let path = path.strip_suffix(".rs").unwrap_or(path);
-    // The module `router` has its files in the folder of `conveyor`.
-    let path = path.strip_prefix("conveyor/").filter(|rest| rest.starts_with("router/")).unwrap_or(path);
+    // Conveyor's folder also has the module `router`, and the parts that Conveyor adds to other modules.
+    let path = match path.strip_prefix("conveyor/").and_then(|rest| rest.split_once('/')) {
+        Some(("router", rest)) => format!("router/{rest}"),
+        Some((module @ ("client" | "server" | "sim"), rest)) => format!("{module}/conveyor/{rest}"),
+        _ => path.to_owned(),
+    };
     let parts = path.split('/').filter(|part| !["mod", "lib", "main"].contains(part));
     parts.map(str::to_owned).collect()
 }

@@ -2,5 +2,4 @@
 
 pub(super) mod read_ahead;
 pub(super) mod room;
-pub(super) mod router;
 pub(super) mod watcher;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use super::watcher::{MachineNews, MachineWatcher, WatchFailure};
 use crate::client::Client;
+use crate::client::watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
 use crate::node::WatchOptions;
 use crate::proto::{MachineChange, MachineRecord, WatchedChange, WatchedEntry, WatchedRecord, WatchedValue};
 

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use super::Client;
-use super::error::ClientError;
-use super::reads::read_options;
-use super::retry::{NO_ANSWER, answer_by, pause, request, time_left};
+use crate::client::Client;
+use crate::client::error::ClientError;
+use crate::client::reads::read_options;
+use crate::client::retry::{NO_ANSWER, answer_by, pause, request, time_left};
 use crate::grpc::details::is_final;
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;

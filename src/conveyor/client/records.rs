@@ -1,8 +1,8 @@
 //! Reads of single records and lists, from any node.
 
-use super::Client;
-use super::error::ClientError;
 use super::pages::Pages;
+use crate::client::Client;
+use crate::client::error::ClientError;
 use crate::node::ReadConsistency;
 use crate::proto;
 use crate::router::{PipelineFilter, ServiceFilter, SidecarFilter};
