@@ -50,8 +50,8 @@ impl ConfigError {
         Self::new(key, why)
     }
 
-    pub(crate) fn large_commands_for_router() -> Self {
-        let why = "Conveyor's router has no commands above 2 MiB: remove the setting";
+    pub(crate) fn no_large_commands() -> Self {
+        let why = "this state machine has no commands above 2 MiB: remove the setting";
         Self::new("large_commands", why)
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn grouped(program: Command) -> Command {
 #[test]
 fn the_groups_add_their_headings_and_change_nothing_else() {
     for width in [40, 100] {
-        let mut program = super::conveyor::command_line().term_width(width);
+        let mut program = super::conveyor::program::command_line().term_width(width);
         let mut help = grouped(program.clone()).render_long_help().to_string();
         for (index, (first, heading)) in GROUPS.into_iter().enumerate() {
             let first = first[0];

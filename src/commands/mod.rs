@@ -6,7 +6,7 @@ mod certs;
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "Conveyor's commands use the rest"))]
 mod client;
 mod completions;
-#[cfg(feature = "cli")]
+#[cfg(feature = "conveyor")]
 mod conveyor;
 mod dev;
 mod health;
@@ -21,11 +21,12 @@ mod members;
 mod msgpack;
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "Conveyor's commands use the rest"))]
 mod output;
+#[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "only Conveyor's commands have times"))]
 mod pace;
 mod ports;
+mod program;
 mod propose;
 mod query;
-mod router_help;
 mod serde_command;
 mod shared;
 mod signals;

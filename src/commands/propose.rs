@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use prost::Message;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -21,8 +20,7 @@ use crate::commands::msgpack;
 use crate::commands::output::{self, note, say};
 use crate::commands::pace::Pace;
 use crate::commands::serde_command::{Parse, SerdeCommand};
-use crate::proto::{self, Certainty, MachineProposeResponse, ProposeResponse, Rejected};
-use crate::router::json;
+use crate::proto::{Certainty, MachineProposeResponse, ProposeResponse, Rejected};
 use crate::server::failure::{Exit, Failure};
 use crate::session::OnRefusal;
 
@@ -31,7 +29,6 @@ const RESTED: Duration = Duration::from_secs(300);
 /// How long the closing of the session may take if the cluster has already failed to answer.
 const CLOSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 const BATCH_BYTES: usize = 1 << 20;
-const NO_SERDE_STATE: &str = "the cluster takes no commands of a serde state";
 
 /// Propose commands to a cluster.
 ///
@@ -76,29 +73,8 @@ pub(crate) struct ProposeArgs {
     keep_going: bool,
 }
 
-// The flags that a program of the router adds. A doc comment here would replace the help of the command.
-#[derive(Debug, Args)]
-pub(crate) struct RouterArgs {
-    /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type
-    #[arg(long, conflicts_with = "pace")]
-    serde: bool,
-
-    /// Send each command at its recorded time: as long after the first one as the `at_ms` fields say. Optional
-    /// speed-up factor: --pace=60 replays an hour in a minute
-    #[arg(
-        long,
-        value_name = "FACTOR",
-        num_args = 0..=1,
-        require_equals = true,
-        default_missing_value = "1",
-        value_parser = crate::commands::pace::factor,
-        requires = "file"
-    )]
-    pace: Option<f64>,
-}
-
-/// A command of the router, or of a serde state.
-trait Command: Sized + Send + 'static {
+/// A command of a serde state, or of a program's extension.
+pub(super) trait Command: Sized + Send + 'static {
     const SHAPE: Shape;
 
     fn encoded_len(&self) -> usize;
@@ -117,25 +93,7 @@ trait Command: Sized + Send + 'static {
     async fn propose(session: &Session, commands: Vec<Self>, on_refusal: OnRefusal) -> Result<Results, ClientError>;
 }
 
-type Results = Vec<Result<CommandOutcome, ClientError>>;
-
-impl Command for json::Line {
-    const SHAPE: Shape = Shape::Object;
-
-    fn encoded_len(&self) -> usize {
-        proto::RouterCommand::from(self.command.clone()).encoded_len()
-    }
-
-    fn at_ms(&self) -> Option<u64> {
-        self.at_ms
-    }
-
-    async fn propose(session: &Session, lines: Vec<Self>, on_refusal: OnRefusal) -> Result<Results, ClientError> {
-        let commands = lines.into_iter().map(|line| line.command).collect();
-        let results = session.propose_router_batch(commands, on_refusal).await?.into_iter();
-        Ok(results.map(|result| result.map(CommandOutcome::of_router)).collect())
-    }
-}
+pub(super) type Results = Vec<Result<CommandOutcome, ClientError>>;
 
 impl Command for SerdeCommand {
     const SHAPE: Shape = Shape::Any;
@@ -168,22 +126,18 @@ struct Batch<C> {
 
 type Input<C> = mpsc::Receiver<Item<C>>;
 
-pub(super) async fn run_for_router(args: ProposeArgs, router: RouterArgs) -> Result<(), Failure> {
-    if router.serde {
-        let unserved = format!("{NO_SERDE_STATE}: if it runs Conveyor's router, leave out --serde");
-        propose_all(args, SerdeCommand::untyped, None, Some(&unserved)).await
-    } else {
-        propose_all(args, input::router_command, router.pace, None).await
-    }
-}
-
-pub(super) async fn run_for_serde_state(args: ProposeArgs, parse: Parse<SerdeCommand>) -> Result<(), Failure> {
-    let unserved = format!("{NO_SERDE_STATE}: check that the endpoints belong to this service");
+/// `advice` is for a cluster that lacks the gRPC service for the commands of a serde state.
+pub(super) async fn run_for_serde_state(
+    args: ProposeArgs,
+    parse: Parse<SerdeCommand>,
+    advice: &str,
+) -> Result<(), Failure> {
+    let unserved = format!("the cluster takes no commands of a serde state: {advice}");
     propose_all(args, parse, None, Some(&unserved)).await
 }
 
-/// `unserved` replaces the error of a cluster that lacks the gRPC service for the commands of a serde state.
-async fn propose_all<C: Command>(
+/// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
+pub(super) async fn propose_all<C: Command>(
     args: ProposeArgs,
     parse: Parse<C>,
     pace: Option<f64>,
@@ -455,7 +409,8 @@ struct Line<'a> {
 /// The printed result of a command.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(tag = "outcome", rename_all = "lowercase")]
-enum CommandOutcome {
+#[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "only an extension has the first two"))]
+pub(super) enum CommandOutcome {
     Applied(Box<ProposeResponse>),
     Unchanged(Box<ProposeResponse>),
     /// Applied by a serde state. Its response is added to the line as it is, with nulls and empty lists.
@@ -482,10 +437,6 @@ enum CommandOutcome {
 }
 
 impl CommandOutcome {
-    fn of_router(response: ProposeResponse) -> Self {
-        if response.unchanged { Self::Unchanged(response.into()) } else { Self::Applied(response.into()) }
-    }
-
     fn of_serde_state(result: Result<MachineProposeResponse, ClientError>) -> Result<Self, ClientError> {
         match result {
             Err(error) if error.certainty() == Certainty::Unknown => Err(error),

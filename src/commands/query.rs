@@ -9,6 +9,7 @@ use crate::commands::client::{Client, ClientArgs, unanswered, unread};
 use crate::commands::input;
 use crate::commands::msgpack;
 use crate::commands::output::{self, say};
+use crate::commands::program::Extension;
 use crate::node::ReadConsistency;
 use crate::server::failure::Failure;
 
@@ -47,7 +48,7 @@ pub(crate) enum Consistency {
     Linearizable,
 }
 
-pub(crate) async fn run(args: QueryArgs, knows_router: bool) -> Result<(), Failure> {
+pub(crate) async fn run(args: QueryArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     let query = input::single_value(&args.query).map_err(|error| {
         if error.is_data() {
             return Failure::new(format!("the query is ambiguous: {error}"));
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: QueryArgs, knows_router: bool) -> Result<(), Failu
 
     let client = Client::new(args.client)?;
     let read = client.cluster.query_from_json(query, consistency).await;
-    let read = read.map_err(|error| explain(error, knows_router))?;
+    let read = read.map_err(|error| explain(error, extension))?;
     let answer = msgpack::to_json(&read.answer).map_err(|why| {
         Failure::new(format!("the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"))
     })?;
@@ -79,11 +80,11 @@ pub(crate) async fn run(args: QueryArgs, knows_router: bool) -> Result<(), Failu
     Ok(())
 }
 
-fn explain(error: ClientError, knows_router: bool) -> Failure {
+fn explain(error: ClientError, extension: Option<&Extension>) -> Failure {
     match error {
         ClientError::Refused(status) if status.code() == Code::Unimplemented => {
-            let router = if knows_router { ", and Conveyor's router is read with `state`" } else { "" };
-            Failure::new(format!("{}; a service needs `typed_queries` for this command{router}", unread(&status)))
+            let hint = extension.map(|extension| format!(", and {}", extension.query_hint)).unwrap_or_default();
+            Failure::new(format!("{}; a service needs `typed_queries` for this command{hint}", unread(&status)))
         }
         error => unanswered(error),
     }

@@ -2,11 +2,9 @@
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
-use super::invocation::Invocation;
-use super::serde_command::{Parse, SerdeCommand};
+use super::program::{Machine, Program};
 use super::{
-    backup, certs, completions, health, leadership, members, propose, query, router_help, snapshot, status, top,
-    upgrade, wal, watch,
+    backup, certs, completions, health, leadership, members, propose, query, snapshot, status, top, upgrade, wal, watch,
 };
 use crate::server::failure::Failure;
 use crate::server::program::process::{LogArgs, with_name_in_examples};
@@ -45,36 +43,15 @@ enum SharedCommand {
     Completions(completions::CompletionsArgs),
 }
 
-/// What a program knows of the commands of its state machine.
-#[derive(Clone, Copy)]
-pub(super) enum Machine {
-    Router,
-    Serde(Parse<SerdeCommand>),
-    /// They have no JSON form.
-    Other,
-}
-
-/// What decides a program's commands and their help.
-pub(super) struct Program {
-    pub(super) invocation: Invocation,
-    pub(super) version: String,
-    pub(super) machine: Machine,
-    pub(super) has_query: bool,
-}
-
 impl Program {
-    pub(super) fn has_propose(&self) -> bool {
-        !matches!(self.machine, Machine::Other)
-    }
-
     /// The shared commands with the program's `Own`. `quick_start` is the first command line to try.
     pub(super) fn command_line<Own: Subcommand>(&self, quick_start: &str) -> clap::Command {
         // The first place is left for `dev`.
         let mut all = Own::augment_subcommands(SharedCommand::augment_subcommands(
             clap::Command::default().next_display_order(1),
         ));
-        if matches!(self.machine, Machine::Router) {
-            all = router_help::add_to(all);
+        if let Some(extension) = self.extension() {
+            all = (extension.augment)(all);
         }
         let commands = all.get_subcommands().filter(|command| match command.get_name() {
             "propose" => self.has_propose(),
@@ -96,22 +73,24 @@ impl Program {
 
     /// Runs a command that is not one of `Own`.
     pub(super) async fn execute<Own: Subcommand>(&self, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
-        let knows_router = host.is_router();
+        let extension = self.extension();
         match SharedCommand::from_arg_matches(matches)? {
             SharedCommand::Serve(args) => serve::run(host, args, LogArgs::from_arg_matches(matches)?.log).await,
             SharedCommand::Config(args) => config_check::run(&host, args).await,
             SharedCommand::Certs(args) => certs::run(args),
             SharedCommand::Propose(args) => match self.machine {
-                Machine::Serde(parse) => propose::run_for_serde_state(args, parse).await,
-                _ => {
-                    let own = matches.subcommand_matches("propose").expect("this command runs");
-                    propose::run_for_router(args, FromArgMatches::from_arg_matches(own)?).await
+                Machine::Serde(parse) => {
+                    propose::run_for_serde_state(args, parse, "check that the endpoints belong to this service").await
                 }
+                Machine::Extended(extension) => {
+                    (extension.propose)(args, matches.subcommand_matches("propose").expect("this command runs")).await
+                }
+                Machine::Other => unreachable!("such a program has no `propose`"),
             },
-            SharedCommand::Query(args) => query::run(args, knows_router).await,
-            SharedCommand::Watch(args) => watch::run(args, knows_router).await,
+            SharedCommand::Query(args) => query::run(args, extension).await,
+            SharedCommand::Watch(args) => watch::run(args, extension).await,
             SharedCommand::Status(args) => status::run(args).await,
-            SharedCommand::Top(args) => top::run(args, knows_router).await,
+            SharedCommand::Top(args) => top::run(args, extension).await,
             SharedCommand::Health(args) => health::run(args).await,
             SharedCommand::Members(args) => members::run(args).await,
             SharedCommand::TransferLeadership(args) => leadership::transfer(args).await,
@@ -119,7 +98,7 @@ impl Program {
             SharedCommand::Snapshot(args) => snapshot::run(args).await,
             SharedCommand::Upgrade(args) => upgrade::run(&host, args).await,
             SharedCommand::Backup(args) => backup::run(&host, args).await,
-            SharedCommand::Wal(args) => wal::run(args, knows_router),
+            SharedCommand::Wal(args) => wal::run(args, extension),
             SharedCommand::Recover(args) => recover::run(&host, args).await,
             SharedCommand::Completions(args) => completions::run(&args, self.below_prefix::<Own>()),
         }

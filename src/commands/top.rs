@@ -12,9 +12,8 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::commands::client::{Client, ClientArgs};
-#[cfg(feature = "cli")]
-use crate::commands::conveyor::fleet::pipelines;
 use crate::commands::output::{self, CLEAR, note, say};
+use crate::commands::program::{Extension, TopLine};
 use crate::commands::split;
 use crate::proto::{Role, StatusResponse};
 use crate::server::failure::{Exit, Failure};
@@ -52,11 +51,11 @@ pub(crate) struct TopArgs {
     wide: bool,
 }
 
-pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure> {
+pub(crate) async fn run(args: TopArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let every = Duration::from_secs(args.every);
     let (counted, mut line) = watch::channel(String::new());
-    let is_counting = knows_router && cfg!(feature = "cli") && !client.json;
+    let top_line = extension.and_then(|extension| extension.top_line).filter(|_| !client.json);
 
     let show = async {
         let mut view = View::default();
@@ -77,7 +76,7 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
                 continue;
             }
 
-            if args.once && is_counting && view.leader().is_some() {
+            if args.once && top_line.is_some() && view.leader().is_some() {
                 let _ = line.changed().await;
             }
             client.print(&view.rows(), |_| say!("{}{}", view.table(args.wide), *line.borrow()))?;
@@ -92,24 +91,19 @@ pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure
 
     tokio::select! {
         ended = show => ended,
-        never = count_pipelines(&client, every, counted), if is_counting => match never {},
+        never = refresh_line(&client, top_line, every, counted) => match never {},
     }
 }
 
-#[cfg(not(feature = "cli"))]
-async fn count_pipelines(_: &Client, _: Duration, _: watch::Sender<String>) -> ! {
-    std::future::pending().await
-}
-
-/// Keeps the line about pipelines current. The read needs a leader, so the table of nodes does not wait for it.
-#[cfg(feature = "cli")]
-async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<String>) -> ! {
+/// Keeps the line below the table current. The read needs a leader, so the table of nodes does not wait for it.
+async fn refresh_line(client: &Client, read: Option<TopLine>, every: Duration, line: watch::Sender<String>) -> ! {
+    let Some(read) = read else { std::future::pending().await };
     loop {
         let began = Instant::now();
-        let (text, pause) = match pipelines::summary(client).await {
-            // A large fleet is counted less often, so that `top` does not keep a node busy.
+        let (text, pause) = match read(client).await {
+            // A large state is read less often, so that `top` does not keep a node busy.
             Ok(text) => (format!("\n{}", note_lines(&text)), (10 * began.elapsed()).clamp(every, 10 * every)),
-            // The table shows a missing leader, and other state machines have no pipelines.
+            // The table shows a missing leader, and other state machines have no such line.
             Err(_) => (String::new(), every),
         };
         line.send_replace(text);

@@ -10,11 +10,10 @@ use jiff::Timestamp;
 
 use crate::commands::msgpack;
 use crate::commands::output::{self, FormatArgs, count, note, say};
+use crate::commands::program::Extension;
 use crate::core::{Configuration, Versions};
-use crate::node::decode_command;
 use crate::node::recover::LogPoint;
 use crate::node::start::restore::IN_MEMORY_FILE;
-use crate::router::{RouterCommand, RouterStateMachine};
 use crate::server::failure::Failure;
 use crate::server::units::{Unit, log_point};
 use crate::snapshot::{self, Past, VerifyError};
@@ -135,15 +134,15 @@ struct WalRepairArgs {
     format: FormatArgs,
 }
 
-pub(crate) fn run(args: WalArgs, knows_router: bool) -> Result<(), Failure> {
+pub(crate) fn run(args: WalArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     match args.command {
-        WalCommand::Dump(args) => dump(&args, knows_router),
-        WalCommand::Verify(args) => check(&args, knows_router),
+        WalCommand::Dump(args) => dump(&args, extension),
+        WalCommand::Verify(args) => check(&args, extension),
         WalCommand::Repair(args) => mend(&args),
     }
 }
 
-fn dump(args: &WalDumpArgs, knows_router: bool) -> Result<(), Failure> {
+fn dump(args: &WalDumpArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     let history = Past::read(&args.dir).map(|past| past.files_for(&past.bases)).unwrap_or_default();
     let files = DirReader::open(&args.dir)?.with_history(history.clone());
     note_use(&files);
@@ -156,8 +155,7 @@ fn dump(args: &WalDumpArgs, knows_router: bool) -> Result<(), Failure> {
 
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut print = |item: &Item<'_>| {
-        let line =
-            if args.format.json() { json_line(item, args, knows_router) } else { text_line(item, args, knows_router) };
+        let line = if args.format.json() { json_line(item, args, extension) } else { text_line(item, args, extension) };
         if output::written(writeln!(out, "{line}")) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
 
@@ -191,7 +189,7 @@ fn note_use(files: &DirReader) -> bool {
     holder.is_some()
 }
 
-fn json_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
+fn json_line(item: &Item<'_>, args: &WalDumpArgs, extension: Option<&Extension>) -> String {
     let mut value = serde_json::to_value(item).unwrap_or_default();
     if let Item::Entry(entry) = item {
         if let Some(form) = args.payloads {
@@ -200,8 +198,8 @@ fn json_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String 
         if let Some(versions) = versions(entry) {
             value["feature_level"] = versions.level.into();
             value["machine_version"] = versions.machine.into();
-        } else if let Some(command) = command(entry).filter(|_| knows_router) {
-            value["command"] = serde_json::to_value(command).unwrap_or_default();
+        } else if let Some(Ok(command)) = own_command(entry, extension).as_deref().map(serde_json::from_str) {
+            value["command"] = command;
         } else if let Some(command) = serde_command(entry) {
             value["command"] = command;
         }
@@ -216,25 +214,21 @@ fn versions(entry: &EntryItem<'_>) -> Option<Versions> {
 }
 
 /// None for other entries, and for commands of another state machine or a newer release.
-fn command(entry: &EntryItem<'_>) -> Option<RouterCommand> {
-    let payload = (entry.kind == "command").then_some(entry.payload)?;
-    decode_command::<RouterStateMachine>(payload).ok()
+fn own_command(entry: &EntryItem<'_>, extension: Option<&Extension>) -> Option<String> {
+    (extension?.describe)((entry.kind == "command").then_some(entry.payload)?)
 }
 
 fn serde_command(entry: &EntryItem<'_>) -> Option<serde_json::Value> {
     msgpack::entry_to_json((entry.kind == "command").then_some(entry.payload)?)
 }
 
-fn command_text(entry: &EntryItem<'_>, knows_router: bool) -> Option<String> {
-    let text = match command(entry).filter(|_| knows_router) {
-        Some(command) => serde_json::to_string(&command).ok()?,
-        None => serde_command(entry)?.to_string(),
-    };
+fn command_text(entry: &EntryItem<'_>, extension: Option<&Extension>) -> Option<String> {
+    let text = own_command(entry, extension).or_else(|| Some(serde_command(entry)?.to_string()))?;
     let text = console::truncate_str(&text, COMMAND_CHARS, "...");
     Some(output::printable_json(&text))
 }
 
-fn text_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
+fn text_line(item: &Item<'_>, args: &WalDumpArgs, extension: Option<&Extension>) -> String {
     match item {
         Item::Meta(meta) => meta_text(meta),
         Item::Hint(hint) => format!(
@@ -249,7 +243,7 @@ fn text_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String 
             format!("{}  {}, {size} bytes{header}", segment.file, segment.state)
         }
         Item::Batch(batch) => batch_text(batch),
-        Item::Entry(entry) => entry_text(entry, args, knows_router),
+        Item::Entry(entry) => entry_text(entry, args, extension),
         Item::Stop(stop) => stop_text(stop),
     }
 }
@@ -316,7 +310,7 @@ fn batch_text(batch: &BatchItem) -> String {
     )
 }
 
-fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
+fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, extension: Option<&Extension>) -> String {
     let time = i64::try_from(entry.time_us).map(Timestamp::from_microsecond);
     let time = match time {
         Ok(Ok(time)) => time.to_string(),
@@ -325,7 +319,7 @@ fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, knows_router: bool) -> 
 
     let payload = match args.payloads {
         Some(form) => Some(preview(entry.payload, form, args.preview)),
-        None => versions(entry).map(|versions| versions.to_string()).or_else(|| command_text(entry, knows_router)),
+        None => versions(entry).map(|versions| versions.to_string()).or_else(|| command_text(entry, extension)),
     };
     let payload = payload.map_or(String::new(), |text| format!("  {text}"));
 
@@ -373,12 +367,12 @@ fn shown_char(char: char) -> String {
     }
 }
 
-fn check(args: &WalVerifyArgs, knows_router: bool) -> Result<(), Failure> {
+fn check(args: &WalVerifyArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     let files = DirReader::open(&args.dir)?;
     let live = note_use(&files);
     let verified = verify(&files, false);
     let snapshot = match &verified {
-        Ok(log) => check_snapshot(&args.dir, &files, log, knows_router),
+        Ok(log) => check_snapshot(&args.dir, &files, log, extension),
         Err(_) => Ok(None),
     };
 
@@ -403,7 +397,12 @@ fn check(args: &WalVerifyArgs, knows_router: bool) -> Result<(), Failure> {
 }
 
 /// Returns the last entry of the snapshot that the node would start from.
-fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified, knows_router: bool) -> Result<Option<LogId>, Failure> {
+fn check_snapshot(
+    dir: &Path,
+    files: &DirReader,
+    log: &Verified,
+    extension: Option<&Extension>,
+) -> Result<Option<LogId>, Failure> {
     let start = log.start.index;
     let advice = match start {
         0 => "the log still has every entry, so move that file away while the node is stopped",
@@ -414,7 +413,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified, knows_router: b
         Err(damage @ VerifyError::Damaged { .. }) => Err(Failure::new(format!("{damage}; {advice}"))),
         Ok(None) if start > 0 => {
             let missing = format!("the log begins after entry {start}, and no snapshot covers that entry");
-            if dir.join(IN_MEMORY_FILE).exists() || knows_router && is_of_router(files) {
+            if dir.join(IN_MEMORY_FILE).exists() || has_only_own_commands(files, extension) {
                 return Err(Failure::new(format!("{missing}; {advice}")));
             }
             note!("warning: {missing}; the node starts only if its state machine has a store on disk");
@@ -424,21 +423,21 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified, knows_router: b
     }
 }
 
-/// Whether the log has commands, and only the router's. Releases before 0.1.7 leave no mark of their kind of state.
-fn is_of_router(files: &DirReader) -> bool {
-    let mut is_router = false;
+/// Whether the log has commands, all of the extension. Releases before 0.1.7 leave no mark of their kind of state.
+fn has_only_own_commands(files: &DirReader, extension: Option<&Extension>) -> bool {
+    let mut is_own = false;
     let read = inspect(files, 0..=u64::MAX, &mut |item| {
         if let Item::Entry(entry) = item
             && entry.kind == "command"
         {
-            is_router = command(&entry).is_some();
-            if !is_router {
+            is_own = own_command(&entry, extension).is_some();
+            if !is_own {
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
     });
-    read.is_ok() && is_router
+    read.is_ok() && is_own
 }
 
 fn verdict_json(verified: &Result<Verified, OpenError>, live: bool) -> serde_json::Value {

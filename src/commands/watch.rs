@@ -13,12 +13,13 @@ use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::client::{ClientError, MachineNews, MachineWatcher, WatchFailure, WatchNews, Watcher};
+use crate::client::{ClientError, MachineNews, WatchFailure};
 use crate::commands::client::{Client, ClientArgs, unanswered};
 use crate::commands::msgpack;
 use crate::commands::output::{self, note};
+use crate::commands::program::Extension;
 use crate::node::{WatchFrom, WatchOptions};
-use crate::proto::{WatchCause, WatchedValue};
+use crate::proto::WatchCause;
 use crate::server::failure::{Exit, Failure};
 
 /// A node reports progress every 5 s, so after this time no node serves the watch.
@@ -71,12 +72,6 @@ pub(crate) struct WatchArgs {
     raw: bool,
 }
 
-/// The watcher for the kind of state machine that the cluster has.
-enum Source {
-    Router(Watcher),
-    Machine(MachineWatcher),
-}
-
 /// The JSON objects for one event of a watcher.
 struct Shown {
     events: Vec<Value>,
@@ -84,18 +79,18 @@ struct Shown {
     is_up_to_date: bool,
 }
 
-pub(crate) async fn run(args: WatchArgs, knows_router: bool) -> Result<(), Failure> {
+pub(crate) async fn run(args: WatchArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     // Without a timeout of its own, a script waits for a cluster that is still starting.
     let is_limited = args.once && args.client.timeout.is_some();
     tokio::select! {
-        shown = show(args, is_limited, knows_router) => shown,
+        shown = show(args, is_limited, extension) => shown,
         _ = tokio::signal::ctrl_c() => Ok(()),
         Ok(()) = until_output_closes() => Ok(()),
     }
 }
 
 /// Prints the events. With `is_limited`, the first one has to arrive within the timeout.
-async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(), Failure> {
+async fn show(args: WatchArgs, is_limited: bool, extension: Option<&Extension>) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     client.cluster.follow_members();
 
@@ -106,29 +101,31 @@ async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(
         renewals: args.renewals,
         after_key: args.after_key,
     };
-    let mut source = match knows_router && options.after_key.is_none() {
-        true => Source::Router(client.cluster.watch(options.clone())),
-        false => Source::Machine(client.cluster.watch_machine(options.clone())),
+    let mut extension = extension.filter(|_| options.after_key.is_none());
+    let mut watcher = match extension {
+        Some(extension) => (extension.watch)(&client, options.clone()),
+        None => client.cluster.watch_machine(options.clone()),
     };
 
     let mut has_shown = false;
     loop {
-        let due = first_due.filter(|_| !has_shown);
-        let shown = match &mut source {
-            Source::Router(watcher) => match wait_for(watcher.next(), due).await {
-                // The nodes of other state machines do not have the router's service.
-                Some(Err(failed)) if !has_shown && is_unimplemented(&failed) => {
-                    source = Source::Machine(client.cluster.watch_machine(options.clone()));
-                    continue;
-                }
-                Some(news) => router_events(news.map_err(over)?)?,
-                None => return Err(timed_out(&client, watcher.errors().clone())),
-            },
-            Source::Machine(watcher) => match wait_for(watcher.next(), due).await {
-                Some(news) => machine_events(news.map_err(over)?, args.raw)?,
-                None => return Err(timed_out(&client, watcher.errors().clone())),
-            },
+        let news = match wait_for(watcher.next(), first_due.filter(|_| !has_shown)).await {
+            // The nodes of other state machines do not have the extension's service.
+            Some(Err(failed)) if !has_shown && is_unimplemented(&failed) && extension.take().is_some() => {
+                watcher = client.cluster.watch_machine(options.clone());
+                continue;
+            }
+            Some(news) => news.map_err(over)?,
+            None => return Err(timed_out(&client, watcher.errors().clone())),
         };
+        let mut shown = events(news, |key, bytes| match extension {
+            Some(extension) => (extension.watched_value)(bytes),
+            None => machine_value(key, bytes, args.raw),
+        })?;
+        if extension.is_some() {
+            // Such values are messages, whose empty fields say nothing.
+            shown.events = shown.events.into_iter().map(output::prune).collect();
+        }
         has_shown = true;
 
         let mut out = io::stdout().lock();
@@ -222,15 +219,7 @@ fn word(cause: WatchCause) -> &'static str {
     }
 }
 
-/// A record of the router without its kind, which is part of the key.
-fn router_value(value: &WatchedValue) -> Result<Value, Failure> {
-    Ok(match serde_json::to_value(&value.value)? {
-        Value::Object(kinds) => kinds.into_iter().next().map_or(Value::Null, |(_, record)| record),
-        other => other,
-    })
-}
-
-/// A value of another state machine. Its null and empty fields are data, and stay.
+/// A value of a state machine without an extension. Its null and empty fields are data, and stay.
 fn machine_value(key: &str, bytes: &[u8], raw: bool) -> Result<Value, Failure> {
     if raw {
         return Ok(match str::from_utf8(bytes) {
@@ -243,36 +232,12 @@ fn machine_value(key: &str, bytes: &[u8], raw: bool) -> Result<Value, Failure> {
     })
 }
 
-fn router_events(news: WatchNews) -> Result<Shown, Failure> {
-    let value = |value: &Option<WatchedValue>| value.as_ref().map(router_value).transpose();
-    let mut events = Vec::new();
-    Ok(match news {
-        WatchNews::State { index, records, complete, .. } => {
-            for record in records {
-                let value = value(&record.value)?.unwrap_or_default();
-                events.push(output::prune(state_event(index, &record.key, value)));
-            }
-            Shown::state(events, index, complete)
-        }
-        WatchNews::Changes(entry) => {
-            for change in entry.changes {
-                let value = value(&change.value)?;
-                let event = change_event(entry.index, entry.time_ms, change.cause(), &change.key, value);
-                events.push(output::prune(event));
-            }
-            Shown::changes(events)
-        }
-        WatchNews::Progress { index } => Shown::progress(index),
-        WatchNews::Reset { index } => Shown::reset(index),
-    })
-}
-
-fn machine_events(news: MachineNews, raw: bool) -> Result<Shown, Failure> {
+fn events(news: MachineNews, value_of: impl Fn(&str, &[u8]) -> Result<Value, Failure>) -> Result<Shown, Failure> {
     let mut events = Vec::new();
     Ok(match news {
         MachineNews::State(part) => {
             for record in part.records {
-                let value = machine_value(&record.key, &record.value, raw)?;
+                let value = value_of(&record.key, &record.value)?;
                 events.push(state_event(part.index, &record.key, value));
             }
             Shown::state(events, part.index, part.complete)
@@ -280,7 +245,7 @@ fn machine_events(news: MachineNews, raw: bool) -> Result<Shown, Failure> {
         MachineNews::Changes(entry) => {
             for change in entry.changes {
                 let bytes = change.value.as_deref();
-                let value = bytes.map(|bytes| machine_value(&change.key, bytes, raw)).transpose()?;
+                let value = bytes.map(|bytes| value_of(&change.key, bytes)).transpose()?;
                 events.push(change_event(entry.index, entry.time_ms, change.cause(), &change.key, value));
             }
             Shown::changes(events)

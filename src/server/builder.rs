@@ -15,8 +15,6 @@ use super::tasks::{StopSignal, TaskError};
 use crate::grpc::services::handlers::Handlers;
 use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
-#[cfg(feature = "conveyor")]
-use crate::router::RouterStateMachine;
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
@@ -30,20 +28,6 @@ pub struct ServerBuilder<S: StateMachine> {
 impl<S: StateMachine> fmt::Debug for ServerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerBuilder").field("file", &self.host.file).finish_non_exhaustive()
-    }
-}
-
-#[cfg(feature = "conveyor")]
-impl ServerBuilder<RouterStateMachine> {
-    /// A server of Conveyor's router, with all of its control plane. It needs the feature `conveyor`.
-    ///
-    /// ```no_run
-    /// fn main() -> std::process::ExitCode {
-    ///     conveyor_raft::server::ServerBuilder::router().run()
-    /// }
-    /// ```
-    pub fn router() -> Self {
-        Self { host: Host::router(), machine: PhantomData }
     }
 }
 

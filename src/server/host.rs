@@ -9,17 +9,12 @@ use std::time::Duration;
 use super::config::{Config, Origins, Section, ServeArgs, load_isolated};
 use super::failure::Failure;
 use super::machines::Machines;
-#[cfg(feature = "conveyor")]
-use super::machines::Make;
 use super::tasks::{DEFAULT_STOP_TIMEOUT, StopSignal, TaskFuture};
-use crate::config::ConfigError;
 use crate::grpc::services::handlers::Handlers;
 use crate::grpc::services::session_ids::SessionIds;
 use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener};
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, NodeBuilder};
-#[cfg(feature = "conveyor")]
-use crate::router::{RouterState, RouterStateMachine};
 
 type Task = dyn Fn(AnyNode, StopSignal) -> TaskFuture + Send + Sync;
 type Services = dyn Fn(EdgeBuilder, AnyNode) -> EdgeBuilder + Send + Sync;
@@ -30,7 +25,7 @@ type Counts = Vec<(&'static str, u64)>;
 /// A program's state machine, and what it adds to the settings. The server is compiled once for all of them.
 pub(crate) struct Host {
     pub(super) machines: Arc<dyn Machines>,
-    pub(super) router: Option<Router>,
+    pub(crate) application: Option<Application>,
     pub(super) handlers: Handlers,
     pub(crate) has_typed_queries: bool,
     /// Known before the node starts, unlike what `services` will do.
@@ -50,18 +45,27 @@ pub(crate) struct Host {
     pub(crate) all_commands: Option<Box<CommandLine>>,
 }
 
-/// What the server does for Conveyor's router only.
-pub(super) struct Router {
-    serve: fn(EdgeBuilder, AnyNode, EdgeListener) -> Result<Edge, EdgeError>,
-    pub(super) counts: fn(&AnyView) -> Counts,
-    pub(super) bytes: fn(&AnyView) -> f64,
+/// What a state machine adds to the server if it has gRPC services of its own in place of `Machine`.
+pub(crate) struct Application {
+    /// What messages call it.
+    pub(super) name: &'static str,
+    /// Refuses the settings and the host's rules with which it does not work.
+    pub(super) check: fn(&Config, &Handlers) -> Result<(), Failure>,
+    pub(super) serve: fn(EdgeBuilder, AnyNode, EdgeListener) -> Result<Edge, EdgeError>,
+    /// The sections whose records are counted when a backup is verified.
+    pub(super) counted: &'static [&'static str],
+    /// The records of a state and its estimated bytes, for the metrics.
+    pub(super) measure: fn(&AnyView) -> (Counts, f64),
+    /// Runs the command line of `all_commands`, which has this version, with the application's additions.
+    #[cfg(feature = "commands")]
+    pub(crate) all_commands: fn(Host, Vec<OsString>, String) -> ExitCode,
 }
 
 impl Host {
     pub(super) fn new(machines: Arc<dyn Machines>, handlers: Handlers) -> Self {
         Self {
             machines,
-            router: None,
+            application: None,
             handlers,
             has_typed_queries: false,
             serves_watches: false,
@@ -77,23 +81,6 @@ impl Host {
             render: None,
             all_commands: None,
         }
-    }
-
-    /// Conveyor's router, with all of its control plane.
-    #[cfg(feature = "conveyor")]
-    pub(crate) fn router() -> Self {
-        let router = Router {
-            serve: |edge, node, listener| edge.serve(node.into_typed(), listener),
-            counts: |view| Vec::from_iter(view.typed::<RouterState>().summary().counts),
-            bytes: |view| view.typed::<RouterState>().approximate_bytes() as f64,
-        };
-        let machines = Arc::new(Make(RouterStateMachine::new));
-        Self { router: Some(router), ..Self::new(machines, Handlers::of::<RouterStateMachine>()) }
-    }
-
-    #[cfg(feature = "commands")]
-    pub(crate) fn is_router(&self) -> bool {
-        self.router.is_some()
     }
 
     /// The names of the variables that are set for the host's sections.
@@ -117,25 +104,17 @@ impl Host {
             file => args.load(file, &self.sections)?,
         };
 
-        if self.router.is_none() && config.backup.plaintext_listen.is_some() {
-            return Err(Failure::new(
-                "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
-            ));
-        }
-        let Handlers { checks, stamps, throttles, watch_checks, answers_by_caller, .. } = &self.handlers;
-        let has_rules = *answers_by_caller || checks.len() + stamps.len() + throttles.len() + watch_checks.len() > 0;
-        if self.router.is_some() && has_rules {
-            return Err(Failure::new(
-                "`authorize`, `authorize_watches`, `stamp`, `throttle` and queries that know their caller do not \
-                 work with Conveyor's router: use roles",
-            ));
+        match &self.application {
+            Some(application) => (application.check)(&config, &self.handlers)?,
+            None if config.backup.plaintext_listen.is_some() => {
+                return Err(Failure::new(
+                    "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
+                ));
+            }
+            None => {}
         }
         if self.serves_watches {
             self.handlers.may_serve_watches()?;
-        }
-        if self.router.is_some() && config.node.large_commands {
-            let why = ConfigError::large_commands_for_router();
-            return Err(Failure::new(format!("[node] {why}")));
         }
 
         Ok((config, origins))
@@ -151,8 +130,8 @@ impl Host {
         session_ids: Option<SessionIds>,
     ) -> Result<Edge, EdgeError> {
         let edge = self.services.iter().fold(edge, |edge, add| add(edge, node.clone()));
-        if let Some(router) = &self.router {
-            return (router.serve)(edge, node.clone(), listener);
+        if let Some(application) = &self.application {
+            return (application.serve)(edge, node.clone(), listener);
         }
         let machines = Arc::clone(&self.machines);
         let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);

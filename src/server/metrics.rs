@@ -232,14 +232,15 @@ fn describe_state_metrics() {
 /// Updates the gauges that are computed on request only.
 async fn update_state_metrics(host: &Host, node: &AnyNode) {
     let labels = node.labels().with(&[]);
-    if let Some(router) = &host.router
+    if let Some(application) = &host.application
         && let Some(applied) = node.untyped_within(STATE_TIMEOUT).await
     {
-        for (section, count) in (router.counts)(&applied.view) {
+        let (counts, bytes) = (application.measure)(&applied.view);
+        for (section, count) in counts {
             let labels = node.labels().with(&[("section", section)]);
             gauge!(STATE_ENTRIES, &labels).set(count as f64);
         }
-        gauge!(STATE_BYTES, &labels).set((router.bytes)(&applied.view));
+        gauge!(STATE_BYTES, &labels).set(bytes);
     }
     gauge!(SESSIONS, &labels).set(node.sessions() as f64);
     gauge!(WATCHERS, &labels).set(node.watchers() as f64);

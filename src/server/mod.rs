@@ -36,6 +36,9 @@ mod certificates;
 mod command_line;
 mod company;
 mod config;
+#[cfg(feature = "conveyor")]
+#[path = "../conveyor/server/mod.rs"]
+mod conveyor;
 mod edge_options;
 pub(crate) mod failure;
 mod handle;

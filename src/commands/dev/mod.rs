@@ -20,7 +20,7 @@ use self::report::Report;
 use super::invocation::{Invocation, quoted};
 use super::output::{self, FormatArgs, note, say};
 use super::ports;
-use super::shared::Program;
+use super::program::Program;
 use super::signals::Signals;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{Host, ServeArgs, serve};

@@ -6,7 +6,7 @@ use super::folder::Folder;
 use super::nodes::Nodes;
 use crate::commands::invocation::quoted;
 use crate::commands::output::say;
-use crate::commands::shared::Program;
+use crate::commands::program::Program;
 use crate::server::failure::Failure;
 
 #[derive(Serialize)]

@@ -8,8 +8,8 @@ use clap::{ArgMatches, FromArgMatches, Subcommand};
 use super::dev::{self, DevArgs};
 use super::help;
 use super::invocation::Invocation;
+use super::program::{Machine, Program};
 use super::serde_command::SerdeCommand;
-use super::shared::{Machine, Program};
 use crate::server::ServerBuilder;
 use crate::server::failure::Failure;
 use crate::server::program::{Host, process};
@@ -47,12 +47,13 @@ impl<S: StateMachine> ServerBuilder<S> {
     pub fn all_commands(mut self, version: &str) -> Self {
         self = self.host_version(version);
         let version = format!("{version} (conveyor-raft {})", env!("CARGO_PKG_VERSION"));
-        let machine = match self.host.is_router() {
-            true => Machine::Router,
-            false if S::INTERNALS.is_serde_state => Machine::Serde(SerdeCommand::typed::<S>),
-            false => Machine::Other,
-        };
-        self.host.all_commands = Some(Box::new(move |host, args| run(host, args, version, machine)));
+        let machine =
+            if S::INTERNALS.is_serde_state { Machine::Serde(SerdeCommand::typed::<S>) } else { Machine::Other };
+        let of_application = self.host.application.as_ref().map(|application| application.all_commands);
+        self.host.all_commands = Some(match of_application {
+            Some(run) => Box::new(move |host, args| run(host, args, version)),
+            None => Box::new(move |host, args| run(host, args, version, machine)),
+        });
         self
     }
 }
@@ -67,8 +68,8 @@ fn command_line(program: &Program) -> clap::Command {
     help::grouped(program.command_line::<Command>("{program} dev").bin_name(program.invocation.for_help()))
 }
 
-fn run(host: Host, mut args: Vec<OsString>, version: String, machine: Machine) -> ExitCode {
-    let has_query = host.has_typed_queries && !host.is_router();
+pub(super) fn run(host: Host, mut args: Vec<OsString>, version: String, machine: Machine) -> ExitCode {
+    let has_query = host.has_typed_queries && host.application.is_none();
     let program = Program { invocation: Invocation::of_process(&args), version, machine, has_query };
     if args.is_empty() {
         args.push("help".into());

@@ -36,9 +36,10 @@ fn the_help_of_a_host_shows_nothing_of_conveyor() {
     }
 }
 
+#[cfg(feature = "conveyor")]
 #[test]
 fn the_help_of_a_host_of_the_router_keeps_the_router() {
-    let help = help_of(&program(&[], Machine::Router, false));
+    let help = help_of(&program(&[], crate::commands::conveyor::extension::ROUTER, false));
     assert!(help.contains("Its keys are /sidecars") && help.contains("--pace"));
     assert_eq!(help.lines().find(|line| line.contains("conveyor-raft") || line.contains("{program}")), None);
 }

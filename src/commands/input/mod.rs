@@ -16,7 +16,6 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::commands::output::{self, note};
-use crate::router::json::{self, Line};
 use crate::server::failure::{Context, Failure};
 use crate::text::{Bytes, unreadable};
 
@@ -51,7 +50,7 @@ impl fmt::Display for Place {
 
 /// A value of the input.
 #[derive(Debug)]
-pub(crate) struct Item<T = Line> {
+pub(crate) struct Item<T> {
     pub(crate) place: Place,
     /// The value, or why it is invalid.
     pub(crate) value: Result<T, String>,
@@ -162,10 +161,6 @@ impl Source {
         thread.spawn(move || read(&mut pass_on)).context("cannot start a thread")?;
         Ok(receive)
     }
-}
-
-pub(crate) fn router_command(value: Value) -> Result<Line, String> {
-    json::parse(value).map_err(|error| error.to_string())
 }
 
 /// Parses a single value, such as a query, in which no key may be repeated.

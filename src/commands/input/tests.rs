@@ -196,9 +196,10 @@ fn an_argument_without_a_command_or_with_a_line_end_in_a_string_is_refused_whole
     }
 }
 
+#[cfg(feature = "conveyor")]
 #[test]
 fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
-    let read = |number: f64| router_command(json!({ "Noop": {}, "at_ms": number })).ok()?.at_ms;
+    let read = |number: f64| crate::router::json::parse(json!({ "Noop": {}, "at_ms": number })).ok()?.at_ms;
     assert_eq!([88120.0, 1.5, -1.0, 1e15].map(read), [Some(88120), None, None, None]);
 }
 

@@ -42,7 +42,7 @@ pub enum WatchNews {
 
 /// Returns changes of the router's state, each once and in order, across nodes. See [`Client::watch`].
 #[derive(Debug)]
-pub struct Watcher(MachineWatcher);
+pub struct Watcher(pub(crate) MachineWatcher);
 
 impl Client {
     /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and

@@ -107,7 +107,7 @@ pub(super) async fn start_on<M: Medium, N: RaftNetwork>(
     attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError> + Send + 'static,
 ) -> Result<AnyNode, StartError> {
     if options.large_commands && !replica.state().machine.info().allows_large_commands {
-        return Err(ConfigError::large_commands_for_router().into());
+        return Err(ConfigError::no_large_commands().into());
     }
     let options = options.checked()?;
     cluster.validate(options.raft.node_id)?;

@@ -13,11 +13,8 @@ use crate::core::Versions;
 use crate::node::recover::NewCluster;
 use crate::node::untyped::replica::AnyReplica;
 use crate::server::failure::{Context, Failure};
-use crate::server::host::Host;
+use crate::server::host::{Application, Host};
 use crate::server::units::Unit;
-
-/// The sections of the router's state whose records are counted.
-const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 
 /// Verify a backup file by restoring it into a temporary state.
 ///
@@ -193,8 +190,8 @@ impl FileArgs {
         let verified = verify_file_into(&self.file, machine, limits);
         let verified = verified.map_err(|error| explain(host, error)).context(self.file.display())?;
 
-        let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
-        let counts = sections.map(|section| (section, machine.count_section(section))).collect();
+        let sections = host.application.iter().flat_map(|application| application.counted);
+        let counts = sections.map(|&section| (section, machine.count_section(section))).collect();
         Ok((Backup { verified, counts }, replica))
     }
 
@@ -224,12 +221,12 @@ fn explain(host: &Host, error: io::Error) -> Failure {
         return error.into();
     }
 
-    let hint = match host.router {
-        Some(_) => {
-            "This program reads only the backups of Conveyor's router: if the file belongs to a service with a state \
-             machine of its own"
-        }
-        None => "If the file belongs to another service",
+    let hint = match &host.application {
+        Some(Application { name, .. }) => format!(
+            "This program reads only the backups of {name}: if the file belongs to a service with a state machine of \
+             its own"
+        ),
+        None => "If the file belongs to another service".to_owned(),
     };
     Failure::new(format!(
         "no checksum has failed, but this program cannot read the state: {error}. {hint}, run this command with that \

@@ -11,7 +11,7 @@ use super::output::{self, FormatArgs, count, say};
 use crate::node::recover::{LogPoint, NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
 use crate::server::failure::Failure;
-use crate::server::host::Host;
+use crate::server::host::{Application, Host};
 use crate::server::units::log_point;
 use crate::types::LogId;
 
@@ -85,13 +85,13 @@ pub(crate) struct RecoverArgs {
 pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
     let read = SurvivingDirectory::read(&args.dir, args.until, copy);
-    let (survivor, mut replica) = read.map_err(|error| match error {
+    let (survivor, mut replica) = read.map_err(|error| match (error, &host.application) {
         // A directory does not name its state machine, so another one shows only as an unreadable state.
-        RecoverError::State(why) if host.router.is_some() => Failure::new(format!(
-            "{why}. This program recovers only Conveyor's router: if the directory belongs to a service with a state \
-             machine of its own, run `recover` with that service's program"
+        (RecoverError::State(why), Some(Application { name, .. })) => Failure::new(format!(
+            "{why}. This program recovers only {name}: if the directory belongs to a service with a state machine of \
+             its own, run `recover` with that service's program"
         )),
-        error => error.into(),
+        (error, _) => error.into(),
     })?;
     let target = target(host, &args, &survivor.plan).await?;
     if let Some((into, new)) = &target {

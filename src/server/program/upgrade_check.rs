@@ -9,7 +9,7 @@ use super::output::{self, FormatArgs, count, say};
 use super::serve::raise_open_files;
 use crate::node::recover::{RecoverError, check_upgrade_with};
 use crate::server::failure::{Exit, Failure};
-use crate::server::host::Host;
+use crate::server::host::{Application, Host};
 use crate::types::LogId;
 
 /// Try this program on the data directory of a node, before you install it there.
@@ -62,12 +62,12 @@ pub(crate) fn run(host: &Host, args: &CheckArgs) -> Result<(), Failure> {
 
 fn failure(host: &Host, error: RecoverError) -> Failure {
     // A directory does not name its state machine, so another one shows only as a state that is unreadable or missing.
-    let hint = match host.router {
-        Some(_) => {
-            ". This program knows only Conveyor's router: if the directory belongs to a service with a state machine \
-             of its own, run `upgrade check` with that service's program"
-        }
-        None => "",
+    let hint = match &host.application {
+        Some(Application { name, .. }) => format!(
+            ". This program knows only {name}: if the directory belongs to a service with a state machine of its own, \
+             run `upgrade check` with that service's program"
+        ),
+        None => String::new(),
     };
     match error {
         RecoverError::State(why) => Failure::new(format!("this program cannot use the data: {why}{hint}")),

@@ -67,7 +67,7 @@ struct Route<'a> {
     outcomes: Outcomes,
 }
 
-type Input = mpsc::Receiver<Item>;
+type Input = mpsc::Receiver<Item<crate::router::json::Line>>;
 
 pub(super) struct Feeder<'a> {
     cluster: &'a DevCluster,

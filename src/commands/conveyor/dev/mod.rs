@@ -14,7 +14,7 @@ use feed::{Feeder, Tally};
 use folder::Folder;
 use report::Report;
 
-use crate::commands::input::{Shape, Source, router_command};
+use crate::commands::input::{Shape, Source};
 use crate::commands::output::{self, FormatArgs, note, say};
 use crate::commands::signals::Signals;
 use crate::config::Budgets;
@@ -90,7 +90,7 @@ async fn work(args: &DevArgs, cluster: &DevCluster, source: Option<Source>) -> R
     let tally = match source {
         Some(source) => {
             let bar = source.bar.clone();
-            Feeder::new(cluster, bar, args.format.json()).run(source.spawn(router_command, |_| false)?).await?
+            Feeder::new(cluster, bar, args.format.json()).run(source.spawn(super::extension::parse, |_| false)?).await?
         }
         None => Tally::default(),
     };

@@ -9,7 +9,7 @@ use crate::router::json::Line;
 const COMMANDS: u64 = 3000;
 
 /// Offsets must rise: a command out of order would be rejected, and a repeated one would change nothing.
-fn item(number: u64) -> Item {
+fn item(number: u64) -> Item<Line> {
     Item {
         place: Place::at_line(number),
         value: Ok(Line {
