@@ -143,16 +143,26 @@ impl Client {
         };
         let identity = settings.identity(files)?;
 
-        let endpoints = settings.endpoints;
         let timeout = args.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
+        let client = Self::of(settings.endpoints, identity, timeout, forward, args.format.json())?;
+        Ok(Self { has_own_timeout: args.timeout.is_some(), ..client })
+    }
+
+    pub(crate) fn of(
+        endpoints: Vec<String>,
+        identity: Option<EdgeIdentity>,
+        timeout: Duration,
+        forward: bool,
+        json: bool,
+    ) -> Result<Self, Failure> {
         Ok(Self {
             cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
             endpoints,
             identity,
             timeout,
-            has_own_timeout: args.timeout.is_some(),
+            has_own_timeout: false,
             forward,
-            json: args.format.json(),
+            json,
         })
     }
 

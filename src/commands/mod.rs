@@ -23,7 +23,6 @@ mod msgpack;
 mod output;
 #[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "only Conveyor's commands have times"))]
 mod pace;
-mod ports;
 mod program;
 mod propose;
 mod query;

@@ -1,12 +1,16 @@
 //! What a program knows of its state machine, and what that adds to the commands.
 
+use std::collections::BTreeMap;
+use std::convert::identity;
+
 use clap::{ArgMatches, Command};
 use futures_util::future::LocalBoxFuture;
 use serde_json::Value;
 
 use super::client::Client;
+use super::input::Shape;
 use super::invocation::Invocation;
-use super::propose::ProposeArgs;
+use super::propose::{Feed, ProposeArgs, Tally};
 use super::serde_command::{Parse, SerdeCommand};
 use crate::client::MachineWatcher;
 use crate::node::WatchOptions;
@@ -20,6 +24,12 @@ pub(super) struct Program {
     pub(super) version: String,
     pub(super) machine: Machine,
     pub(super) has_query: bool,
+    /// Adds the commands that only this program has.
+    pub(super) add_own: fn(Command) -> Command,
+    /// The one of those that `dev` suggests for a read.
+    pub(super) own_read: Option<&'static str>,
+    /// The clients of `dev` need no TLS.
+    pub(super) has_plain_trial: bool,
 }
 
 /// What a program knows of the commands of its state machine.
@@ -38,6 +48,11 @@ pub(super) struct Extension {
     pub(super) augment: fn(Command) -> Command,
     /// Runs `propose`, whose matches have those flags too.
     pub(super) propose: fn(ProposeArgs, &ArgMatches) -> Running<'_, ()>,
+    /// What its commands are in JSON, and how `dev` sends an input of them.
+    pub(super) shape: Shape,
+    pub(super) feed: fn(Feed<'_>) -> Running<'_, Tally>,
+    /// Reads the number of records in each section of the state.
+    pub(super) counts: fn(&Client) -> Running<'_, BTreeMap<String, u64>>,
     /// What `query` advises if the cluster answers no queries.
     pub(super) query_hint: &'static str,
     pub(super) watch: fn(&Client, WatchOptions) -> MachineWatcher,
@@ -52,6 +67,11 @@ pub(super) struct Extension {
 pub(super) type TopLine = fn(&Client) -> Running<'_, String>;
 
 impl Program {
+    /// The program of a host, which has no commands of its own.
+    pub(super) fn of_host(invocation: Invocation, version: String, machine: Machine, has_query: bool) -> Self {
+        Self { invocation, version, machine, has_query, add_own: identity, own_read: None, has_plain_trial: false }
+    }
+
     pub(super) fn has_propose(&self) -> bool {
         !matches!(self.machine, Machine::Other)
     }

@@ -1,6 +1,7 @@
 //! `propose`.
 
 mod interruption;
+mod tally;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,9 +14,10 @@ use tokio::sync::mpsc;
 use tonic::Code;
 
 use self::interruption::{Interruption, Settled};
+pub(super) use self::tally::Tally;
 use crate::client::{BATCH, ClientError, Session};
 use crate::commands::client::{Client, ClientArgs, after_applying, failure, gravest, unanswered};
-use crate::commands::input::{self, Item, Place, Problems, Shape, Source};
+use crate::commands::input::{Item, Place, Shape, Source};
 use crate::commands::msgpack;
 use crate::commands::output::{self, note, say};
 use crate::commands::pace::Pace;
@@ -149,55 +151,38 @@ pub(super) async fn propose_all<C: Command>(
     };
     let client = Client::forwarding(args.client, args.forward)?;
     let mut run = Run {
-        client: &client,
         unserved,
-        on_refusal: if args.keep_going { OnRefusal::Continue } else { OnRefusal::Stop },
-        interruption: Interruption::watch()?,
-        stopped_at: None,
-        last_printed: None,
-        session: None,
-        next: None,
         pace: pace.map(Pace::new),
-        invalid: Problems::default(),
-        rejected: Problems::default(),
-        applied: 0,
-        denied: 0,
-        unknown: 0,
-        bar: source.bar.clone(),
+        interruption: Some(Interruption::watch()?),
+        is_quiet: false,
+        ..Run::quiet(&client, args.keep_going, source.bar.clone())
     };
+    let result = run.through(source, parse).await;
 
-    let input = source.spawn(parse, |command| command.encoded_len() > BATCH_BYTES)?;
-    let result = run.all(input).await;
-    run.bar.finish_and_clear();
-
-    if run.rejected.count > 0 && !client.json {
-        note!("rejected: {}", run.rejected);
+    let Tally { rejected, invalid, .. } = &run.tally;
+    if rejected.count > 0 && !client.json {
+        note!("rejected: {rejected}");
     }
-    if let Some((session, _)) = run.session.take() {
-        let timeout = if result.is_ok() && run.unknown == 0 { client.timeout() } else { CLOSE_AFTER_FAILURE };
-        // The session would expire anyway.
-        let _ = tokio::time::timeout(timeout, session.close()).await;
-    } else if result.is_ok() && run.invalid.count > 0 && C::SHAPE == Shape::Object {
+    if run.session.is_none() && result.is_ok() && invalid.count > 0 && C::SHAPE == Shape::Object {
         note!("note: for a service with a serde state of its own, give --serde");
     }
-    result.map_err(|failure| after_applying(run.applied, cut_short(failure, run.unknown)))?;
+    run.close(result).await?.verdict(true)
+}
 
-    let wrong = [
-        (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
-        (run.rejected.count > 0).then(|| format!("rejected: {}", output::count(run.rejected.count))),
-        (run.denied > 0).then(|| format!("not allowed: {}", output::count(run.denied))),
-        (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
-        run.how_to_go_on(),
-    ];
-    let wrong: Vec<_> = wrong.into_iter().flatten().collect();
-    if wrong.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::new(wrong.join("; ")).with(match run.unknown {
-        0 if run.denied > 0 => Exit::Denied,
-        0 => Exit::Failed,
-        _ => Exit::Unknown,
-    }))
+/// An input for [`feed`].
+pub(super) struct Feed<'a> {
+    pub(super) client: &'a Client,
+    pub(super) source: Source,
+    pub(super) keep_going: bool,
+}
+
+/// Sends an input as `propose` does, but only counts the outcomes, and leaves the signals to the caller.
+pub(super) async fn feed<C: Command>(feed: Feed<'_>, parse: Parse<C>) -> Result<Tally, Failure> {
+    let mut run = Run::quiet(feed.client, feed.keep_going, feed.source.bar.clone());
+    run.tally.invalid.keep_all = feed.client.json;
+    run.tally.rejected.keep_all = feed.client.json;
+    let result = run.through(feed.source, parse).await;
+    run.close(result).await
 }
 
 /// The failure that ended the program, which did nothing itself, after `unknown` commands with an unknown outcome.
@@ -212,26 +197,57 @@ struct Run<'a, C> {
     client: &'a Client,
     unserved: Option<&'a str>,
     on_refusal: OnRefusal,
-    interruption: Interruption,
-    /// The first line that later ones must not pass.
-    stopped_at: Option<Place>,
-    last_printed: Option<Place>,
+    interruption: Option<Interruption>,
+    /// Only the lines that the state machine may not have seen are printed.
+    is_quiet: bool,
     /// The session, and when it was last used.
     session: Option<(Session, Instant)>,
     /// Read, and left for the next batch.
     next: Option<Item<C>>,
     pace: Option<Pace>,
-    invalid: Problems,
-    rejected: Problems,
-    applied: u64,
-    denied: u64,
-    unknown: u64,
+    tally: Tally,
     bar: ProgressBar,
 }
 
-impl<C: Command> Run<'_, C> {
+impl<'a, C: Command> Run<'a, C> {
+    fn quiet(client: &'a Client, keep_going: bool, bar: ProgressBar) -> Self {
+        Self {
+            client,
+            unserved: None,
+            on_refusal: if keep_going { OnRefusal::Continue } else { OnRefusal::Stop },
+            interruption: None,
+            is_quiet: true,
+            session: None,
+            next: None,
+            pace: None,
+            tally: Tally::default(),
+            bar,
+        }
+    }
+
+    async fn through(&mut self, source: Source, parse: Parse<C>) -> Result<(), Failure> {
+        let input = source.spawn(parse, |command| command.encoded_len() > BATCH_BYTES)?;
+        let began = Instant::now();
+        let result = self.all(input).await;
+        self.tally.elapsed = began.elapsed();
+        self.bar.finish_and_clear();
+        result
+    }
+
+    /// Closes the session of a run that has ended with `result`.
+    async fn close(self, result: Result<(), Failure>) -> Result<Tally, Failure> {
+        let Self { client, session, tally, .. } = self;
+        if let Some((session, _)) = session {
+            let timeout = if result.is_ok() && tally.unknown == 0 { client.timeout() } else { CLOSE_AFTER_FAILURE };
+            // The session would expire anyway.
+            let _ = tokio::time::timeout(timeout, session.close()).await;
+        }
+        result.map_err(|failure| after_applying(tally.applied, cut_short(failure, tally.unknown)))?;
+        Ok(tally)
+    }
+
     async fn all(&mut self, mut input: Input<C>) -> Result<(), Failure> {
-        while self.stopped_at.is_none() {
+        while self.tally.stopped_at.is_none() {
             let batch = self.next_batch(&mut input).await?;
             if batch.commands.is_empty() {
                 break;
@@ -245,7 +261,7 @@ impl<C: Command> Run<'_, C> {
     async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
         let mut batch = Batch { commands: Vec::new(), places: Vec::new() };
         let mut bytes = 0;
-        while batch.commands.len() < BATCH && self.stopped_at.is_none() {
+        while batch.commands.len() < BATCH && self.tally.stopped_at.is_none() {
             let item = match self.next.take() {
                 None if batch.commands.is_empty() => input.recv().await,
                 next => next.or_else(|| input.try_recv().ok()),
@@ -286,13 +302,18 @@ impl<C: Command> Run<'_, C> {
     async fn send(&mut self, batch: Batch<C>) -> Result<(), Failure> {
         self.renew_session().await?;
         let (session, _) = self.session.as_ref().expect("it was just renewed");
-        self.interruption.begin(&batch.places).await;
+        if let Some(interruption) = &self.interruption {
+            interruption.begin(&batch.places).await;
+        }
+        let began = Instant::now();
         let results = C::propose(session, batch.commands, self.on_refusal).await;
+        self.tally.note_latency(began.elapsed(), batch.places.len());
 
         // The whole batch was sent, so the commands after a failed one have outcomes too.
         let mut failures = Vec::new();
         for (place, result) in batch.places.into_iter().zip(results.map_err(failure)?) {
-            let has_stopped = self.on_refusal == OnRefusal::Stop && (self.stopped_at.is_some() || !failures.is_empty());
+            let has_stopped =
+                self.on_refusal == OnRefusal::Stop && (self.tally.stopped_at.is_some() || !failures.is_empty());
             match CommandOutcome::of(result.map_err(|error| self.explain(error))) {
                 // Behind a stop, only what may have taken effect is reported.
                 Ok(CommandOutcome::Invalid { .. } | CommandOutcome::Denied { .. }) | Err(_) if has_stopped => {}
@@ -301,18 +322,11 @@ impl<C: Command> Run<'_, C> {
             }
         }
 
-        self.interruption.end(Settled { last: self.last_printed, applied: self.applied, unknown: self.unknown });
+        if let Some(interruption) = &self.interruption {
+            let Tally { last, applied, unknown, .. } = self.tally;
+            interruption.end(Settled { last, applied, unknown });
+        }
         gravest(failures)
-    }
-
-    /// After a stop, says which lines are left, and what to do about them.
-    fn how_to_go_on(&self) -> Option<String> {
-        let (first, last) = self.stopped_at.zip(self.last_printed)?;
-        let cure = match self.unknown {
-            0 => format!("correct {first} and go on from there, or give --keep-going to pass over such lines"),
-            _ => format!("check the state before you go on from {first}"),
-        };
-        Some(format!("nothing after {last} was applied: {cure}"))
     }
 
     fn explain(&self, error: ClientError) -> ClientError {
@@ -354,23 +368,32 @@ impl<C: Command> Run<'_, C> {
 
     fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
         match outcome {
-            CommandOutcome::Unknown { .. } => self.unknown += 1,
-            CommandOutcome::Denied { .. } => self.denied += 1,
+            CommandOutcome::Unknown { .. } => self.tally.unknown += 1,
+            CommandOutcome::Denied { .. } => self.tally.denied += 1,
             CommandOutcome::Rejected(rejection) => {
-                self.rejected.add(place, format_args!("{}: {}", rejection.reason, rejection.message));
+                self.tally.rejected.add(place, format_args!("{}: {}", rejection.reason, rejection.message));
             }
             CommandOutcome::Invalid { why } => {
-                if let Some(problem) = self.invalid.add(place, why) {
+                if let Some(problem) = self.tally.invalid.add(place, why) {
                     self.bar.suspend(|| note!("{problem}"));
                 }
             }
-            CommandOutcome::Unchanged(_) => {}
-            _ => self.applied += 1,
+            CommandOutcome::Unchanged(_) => self.tally.unchanged += 1,
+            _ => self.tally.applied += 1,
         }
 
-        self.last_printed = Some(place);
+        self.tally.last = Some(place);
         if self.on_refusal == OnRefusal::Stop && outcome.leaves_gap() {
-            self.stopped_at.get_or_insert(place);
+            self.tally.stopped_at.get_or_insert(place);
+        }
+
+        if self.is_quiet {
+            if outcome.leaves_gap()
+                && let Some(text) = outcome.text()
+            {
+                self.bar.suspend(|| note!("{place}: {text}"));
+            }
+            return Ok(());
         }
 
         let line = if self.client.json {

@@ -1,10 +1,11 @@
-//! The command line that every program with all commands has. Each adds its `dev`, and may add more.
+//! The command line that every program with all commands has.
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
 use super::program::{Machine, Program};
 use super::{
-    backup, certs, completions, health, leadership, members, propose, query, snapshot, status, top, upgrade, wal, watch,
+    backup, certs, completions, dev, health, leadership, members, propose, query, snapshot, status, top, upgrade, wal,
+    watch,
 };
 use crate::server::failure::Failure;
 use crate::server::program::process::{LogArgs, with_name_in_examples};
@@ -17,6 +18,7 @@ const EXIT_CODES: &str = "Exit codes: 0 done; 1 failed; 2 invalid command line; 
 // the program.
 #[derive(Debug, Subcommand)]
 enum SharedCommand {
+    Dev(dev::DevArgs),
     Serve(ServeArgs),
     Config(config_check::ConfigArgs),
     Certs(certs::CertsArgs),
@@ -44,12 +46,9 @@ enum SharedCommand {
 }
 
 impl Program {
-    /// The shared commands with the program's `Own`. `quick_start` is the first command line to try.
-    pub(super) fn command_line<Own: Subcommand>(&self, quick_start: &str) -> clap::Command {
-        // The first place is left for `dev`.
-        let mut all = Own::augment_subcommands(SharedCommand::augment_subcommands(
-            clap::Command::default().next_display_order(1),
-        ));
+    /// The shared commands with the program's own. `quick_start` is the first command line to try.
+    pub(super) fn command_line(&self, quick_start: &str) -> clap::Command {
+        let mut all = (self.add_own)(SharedCommand::augment_subcommands(clap::Command::default()));
         if let Some(extension) = self.extension() {
             all = (extension.augment)(all);
         }
@@ -71,10 +70,11 @@ impl Program {
         with_name_in_examples(line, &self.invocation.for_help())
     }
 
-    /// Runs a command that is not one of `Own`.
-    pub(super) async fn execute<Own: Subcommand>(&self, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
+    /// Runs a command that is not one of the program's own.
+    pub(super) async fn execute(&self, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
         let extension = self.extension();
         match SharedCommand::from_arg_matches(matches)? {
+            SharedCommand::Dev(args) => dev::run(host, args, LogArgs::from_arg_matches(matches)?.log, self).await,
             SharedCommand::Serve(args) => serve::run(host, args, LogArgs::from_arg_matches(matches)?.log).await,
             SharedCommand::Config(args) => config_check::run(&host, args).await,
             SharedCommand::Certs(args) => certs::run(args),
@@ -100,14 +100,14 @@ impl Program {
             SharedCommand::Backup(args) => backup::run(&host, args).await,
             SharedCommand::Wal(args) => wal::run(args, extension),
             SharedCommand::Recover(args) => recover::run(&host, args).await,
-            SharedCommand::Completions(args) => completions::run(&args, self.below_prefix::<Own>()),
+            SharedCommand::Completions(args) => completions::run(&args, self.below_prefix()),
         }
     }
 
     /// The command line as a shell sees it, with the host's own commands that lead to these.
-    pub(super) fn below_prefix<Own: Subcommand>(&self) -> clap::Command {
+    pub(super) fn below_prefix(&self) -> clap::Command {
         let mut words = self.invocation.commands().into_iter().map(leaked).rev();
-        let innermost = self.command_line::<Own>("").name(words.next().unwrap_or_default());
+        let innermost = self.command_line("").name(words.next().unwrap_or_default());
         words.fold(innermost, |inner, word| clap::Command::new(word).subcommand(inner))
     }
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use serde_json::Value;
+use conveyor_raft::quic::certs::ClusterCa;
+use conveyor_raft::quic::{ClientRole, Secret};
+use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::processes::{BINARY, run, stderr, stdout};
@@ -27,9 +29,9 @@ pub(crate) fn ports_guard() -> common::TestGuard {
     common::guard_at(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev"))
 }
 
-fn dev(dir: Option<&Path>, input: &str) -> (Value, String, Option<i32>) {
+fn dev(dir: Option<&Path>, flags: &[&str], input: &str) -> (Value, String, Option<i32>) {
     let mut command = Command::new(BINARY);
-    command.args(["dev", "--input", "-", "--exit", "--json"]);
+    command.args(["dev", "--input", "-", "--exit", "--json"]).args(flags);
     if let Some(dir) = dir {
         command.arg("--dir").arg(dir);
     }
@@ -53,9 +55,11 @@ fn log_lines_show_the_stages_of_a_command() {
     let _guard = ports_guard();
     let line = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"10.0.0.1:50053"}}"#;
     let said = |log: &[&str]| {
-        let mut command = Command::new(BINARY);
-        command.args(["dev", "--input", "-", "--exit"]).args(log);
-        stderr(&fed(command, line))
+        let dir = tempfile::tempdir().expect("directory");
+        assert_eq!(dev(Some(dir.path()), log, line).2, Some(0));
+        String::from_iter(
+            (1..=3).map(|id| fs::read_to_string(dir.path().join(format!("node-{id}.log"))).expect("a log")),
+        )
     };
     let told = said(&["--log", "warn,conveyor_raft::command=trace"]);
     for stage in ["propose", "append", "sync", "replicate", "commit", "apply"] {
@@ -74,9 +78,9 @@ fn digests(report: &Value) -> Vec<String> {
 }
 
 #[test]
-fn invalid_input_lines_are_reported_and_the_others_applied() {
+fn with_keep_going_invalid_input_lines_are_reported_and_the_others_applied() {
     let _guard = ports_guard();
-    let (report, said, code) = dev(None, INPUT);
+    let (report, said, code) = dev(None, &["--keep-going"], INPUT);
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("line 4: RegisterService: unknown field \"lables\""), "{said}");
     assert!(said.contains("did you mean \"labels\""), "{said}");
@@ -92,14 +96,44 @@ fn invalid_input_lines_are_reported_and_the_others_applied() {
 }
 
 #[test]
+fn the_input_stops_at_an_invalid_line() {
+    let _guard = ports_guard();
+    let (report, said, code) = dev(None, &["--nodes=1"], INPUT);
+    assert_eq!(code, Some(1), "{said}");
+    assert!(said.contains("nothing after line 4 was applied"), "{said}");
+    assert_eq!(["commands", "bad_lines"].map(|name| report[name].as_u64()), [Some(1); 2], "{report}");
+    assert_eq!(report["state"]["source_offsets"], 0);
+}
+
+#[test]
+fn a_directory_of_release_0_2_is_continued_and_the_input_may_have_commands_of_operators() {
+    let _guard = ports_guard();
+    let dir = tempfile::tempdir().expect("directory");
+    let path = |name: &str| dir.path().join(name);
+    let commit = |offset: u64, rewind: bool| json!({ "CommitSourceOffset": { "source_id": "orders", "partition": 3, "offset": offset, "rewind": rewind } });
+    // That release called each cluster `dev`, and wrote only the ports beside the secret and the certificates.
+    let secret = Secret::generate().expect("a secret");
+    secret.save(path("secret")).expect("saved");
+    let ca = ClusterCa::from_secret(&secret, "dev").expect("a CA");
+    ca.export_client(path("certs"), ClientRole::Operator, "operator").expect("exported");
+    let [peers, clients] = [(); 2].map(|()| common::ports::reserve());
+    fs::write(path("dev.toml"), format!("[[nodes]]\npeers = {peers}\nclients = {clients}\n")).expect("written");
+
+    let (report, said, code) = dev(Some(dir.path()), &[], &format!("{}\n{}", commit(9, false), commit(2, true)));
+    assert_eq!((code, report["applied"].as_u64()), (Some(0), Some(2)), "{said}");
+    assert_eq!(report["nodes"][0]["endpoint"], format!("http://127.0.0.1:{clients}"));
+    assert!(fs::read_to_string(path("node-1.toml")).expect("settings").contains("cluster = \"dev\""));
+}
+
+#[test]
 fn a_second_run_in_the_same_directory_keeps_its_state() {
     let _guard = ports_guard();
     let dir = tempfile::tempdir().expect("directory");
     let dir = dir.path().join("demo");
     let register = |id: &str| format!("{{\"RegisterSidecar\":{{\"sidecar_id\":\"{id}\",\"endpoint\":\"x:1\"}}}}\n");
-    let (first, said, code) = dev(Some(&dir), &register("a"));
+    let (first, said, code) = dev(Some(&dir), &[], &register("a"));
     assert_eq!((code, &first["state"]["sidecars"]), (Some(0), &1.into()), "{said}");
-    let (second, said, code) = dev(Some(&dir), &register("b"));
+    let (second, said, code) = dev(Some(&dir), &[], &register("b"));
     assert_eq!((code, &second["state"]["sidecars"]), (Some(0), &2.into()), "{said}");
     assert!(second["term"].as_u64() > first["term"].as_u64());
     let dir = dir.to_str().expect("UTF-8");

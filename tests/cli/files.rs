@@ -36,7 +36,7 @@ fn dev_lists_ten_lines_of_each_kind_and_all_as_json() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, windows(&faulty())).expect("written");
     let path = file.path().to_str().expect("UTF-8");
-    let dev = |format| run(&["dev", "--nodes=1", "--exit", "--input", path, "-o", format]);
+    let dev = |format| run(&["dev", "--nodes=1", "--exit", "--keep-going", "--input", path, "-o", format]);
     let output = dev("text");
     assert_eq!(output.status.code(), Some(1));
     assert_lists_ten_of_each(&(stdout(&output) + &stderr(&output)));
@@ -110,7 +110,7 @@ fn a_look_alike_id_costs_its_line_and_its_character_is_named() {
     let path = site.path("day");
     fs::write(&path, json!(lines).to_string()).expect("written");
     let _guard = crate::dev::ports_guard();
-    let dev = run(&["dev", "--nodes=1", "--exit", "--input", path.to_str().expect("UTF-8")]);
+    let dev = run(&["dev", "--nodes=1", "--exit", "--keep-going", "--input", path.to_str().expect("UTF-8")]);
     let propose = exits(&site, "propose --file day --keep-going", 1);
     for said in [stderr(&dev), stderr(&propose)] {
         assert!(said.contains("line 1, item 2: ") && said.contains("U+00A0"), "{said}");

@@ -423,6 +423,19 @@ fn only_a_new_directory_gets_other_ports_if_one_is_taken() {
 }
 
 #[test]
+fn a_host_sends_an_input_up_to_a_command_that_is_not_allowed() {
+    run_if_host(|| map().authorize(|_, (key, _)| if key == "price" { Err("fixed".into()) } else { Ok(()) }));
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    fs::write(shop.path("day"), "[\"colour\",\"red\"]\n[\"price\",\"0\"]\n[\"size\",\"9\"]\n").expect("written");
+
+    let output = shop.run("dev --nodes 1 --input day --exit");
+    assert_eq!(output.status.code(), Some(4), "{output:?}");
+    assert!(stderr(&output).contains("line 2: not allowed: fixed"), "{output:?}");
+    assert!(stdout(&output).contains("applied 1, unchanged 0"), "{output:?}");
+}
+
+#[test]
 fn a_host_of_the_router_proposes_the_commands_of_the_router() {
     run_if_host(|| ServerBuilder::router().all_commands("1"));
     let _guard = common::waiting_guard();

@@ -8,12 +8,13 @@ use prost::Message;
 use serde_json::Value;
 
 use crate::client::{ClientError, Session};
+use crate::commands::client::unanswered;
 use crate::commands::host;
 use crate::commands::input::Shape;
 use crate::commands::program::{Extension, Machine};
 use crate::commands::propose::{self, CommandOutcome, ProposeArgs, Results};
 use crate::commands::serde_command::SerdeCommand;
-use crate::node::decode_command;
+use crate::node::{ReadConsistency, decode_command};
 use crate::proto::{self, ProposeResponse, WatchedValue};
 use crate::router::RouterStateMachine;
 use crate::router::json::{self, Line};
@@ -24,6 +25,13 @@ use crate::session::OnRefusal;
 pub(in crate::commands) const ROUTER: Machine = Machine::Extended(&Extension {
     augment,
     propose: |args, matches| Box::pin(run_propose(args, matches)),
+    shape: <Line as propose::Command>::SHAPE,
+    feed: |feed| Box::pin(propose::feed(feed, parse)),
+    counts: |client| {
+        Box::pin(
+            async move { Ok(client.cluster.summary(ReadConsistency::Linearizable).await.map_err(unanswered)?.counts) },
+        )
+    },
     query_hint: "Conveyor's router is read with `state`",
     watch: |client, options| client.cluster.watch(options).0,
     watched_value,
@@ -34,6 +42,9 @@ pub(in crate::commands) const ROUTER: Machine = Machine::Extended(&Extension {
     top_line: None,
 });
 
+const DEV_EXAMPLES: &str = "Examples:\n  \
+    echo '{\"CreatePipeline\":{\"pipeline_id\":\"a\"}}' | {program} dev --input -\n  \
+    {program} dev --nodes 1 --dir demo";
 const PROPOSE: &str = "The commands are those of Conveyor's router, unless you give --serde. One that the router \
     rejects has no effect and gives the exit code 1; the first ten are listed at the end.";
 const PROPOSE_EXAMPLES: &str = "Examples:\n  \
@@ -81,6 +92,7 @@ fn augment(all: Command) -> Command {
     all.mut_subcommand("propose", |propose| {
         add(RouterArgs::augment_args(propose), PROPOSE).after_help(PROPOSE_EXAMPLES)
     })
+    .mut_subcommand("dev", |dev| dev.after_help(DEV_EXAMPLES))
     .mut_subcommand("query", |query| add(query, QUERY))
     .mut_subcommand("watch", |watch| add(watch, WATCH))
     .mut_subcommand("top", |top| if cfg!(feature = "cli") { add(top, TOP) } else { top })
@@ -101,7 +113,7 @@ async fn run_propose(args: ProposeArgs, matches: &ArgMatches) -> Result<(), Fail
     propose::propose_all(args, parse, router.pace, None).await
 }
 
-pub(super) fn parse(value: Value) -> Result<Line, String> {
+fn parse(value: Value) -> Result<Line, String> {
     json::parse(value).map_err(|error| error.to_string())
 }
 

@@ -1,7 +1,5 @@
 //! Conveyor's part of the commands: what it adds to those of any host, and the `conveyor-raft` program.
 
-#[cfg(feature = "cli")]
-mod dev;
 pub(super) mod extension;
 #[cfg(feature = "cli")]
 mod fleet;

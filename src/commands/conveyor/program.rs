@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, FromArgMatches, Subcommand};
 
 use super::extension::ROUTER;
-use super::{dev, fleet, import, state};
+use super::{fleet, import, state};
 use crate::commands::help;
 use crate::commands::invocation::Invocation;
 use crate::commands::program::Program;
@@ -21,9 +21,6 @@ const QUICK_START: &str = r#"echo '{"CreatePipeline":{"pipeline_id":"a"}}' | con
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    #[command(display_order = 0)]
-    Dev(dev::DevArgs),
-
     State(state::StateArgs),
     Pipelines(fleet::pipelines::PipelinesArgs),
     Sidecars(fleet::sidecars::SidecarsArgs),
@@ -39,11 +36,14 @@ fn program() -> Program {
         machine: ROUTER,
         // It calls other services too.
         has_query: true,
+        add_own: Command::augment_subcommands,
+        own_read: Some("state"),
+        has_plain_trial: true,
     }
 }
 
 pub(in crate::commands) fn command_line() -> clap::Command {
-    let line = program().command_line::<Command>(QUICK_START);
+    let line = program().command_line(QUICK_START);
     line.about(ABOUT).long_about(format!("{ABOUT}.\n\n{INTRODUCTION}")).arg_required_else_help(true)
 }
 
@@ -55,10 +55,9 @@ pub fn run_program() -> ExitCode {
 
 async fn run(matches: &ArgMatches) -> Result<(), Failure> {
     if !matches.subcommand_name().is_some_and(Command::has_subcommand) {
-        return program().execute::<Command>(ServerBuilder::router().host, matches).await;
+        return program().execute(ServerBuilder::router().host, matches).await;
     }
     match Command::from_arg_matches(matches)? {
-        Command::Dev(args) => dev::run(args).await,
         Command::State(args) => state::run(args).await,
         Command::Pipelines(args) => fleet::pipelines::run(args).await,
         Command::Sidecars(args) => fleet::sidecars::run(args).await,

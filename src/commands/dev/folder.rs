@@ -7,16 +7,18 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::ports::free_ports;
+use super::ports::free_ports;
 use crate::grpc::{EdgeFiles, EdgeIdentity};
 use crate::pki::certs::ClusterCa;
-use crate::quic::{ClientRole, Secret};
+use crate::quic::{ClientRole, CredentialFiles, Secret};
 use crate::server::failure::{Context, Failure};
 use crate::text::{parse_toml, read_text};
 
 /// The directory holds a secret, and the key of an operator.
 pub(super) const MODE: u32 = 0o700;
 const MARK: &str = "made-by-dev.toml";
+/// What `conveyor-raft dev` has written before 0.3.0, in place of the mark and the settings.
+const OLD_MARK: &str = "dev.toml";
 const CLIENT: &str = "client.toml";
 const CERTS: &str = "certs";
 const CA: &str = "certs/client-ca.pem";
@@ -24,11 +26,15 @@ const CERT: &str = "certs/clients/operator.pem";
 const KEY: &str = "certs/clients/operator.key";
 const SECRET: &str = "secret";
 const DEFAULT_NODES: u64 = 3;
+/// The longest path of a directory in which the sockets of its nodes fit into the address of a unix socket.
+const MAX_PATH_FOR_SOCKETS: usize = 80;
 
 pub(super) struct Folder {
     /// The path is absolute, since it is printed in commands for other shells.
     path: PathBuf,
     nodes: u64,
+    /// New settings have no TLS for clients.
+    is_plain: bool,
     /// The ports, if this process has chosen them.
     new_ports: Vec<Ports>,
 }
@@ -44,6 +50,17 @@ struct Mark {
     nodes: u64,
 }
 
+#[derive(Deserialize)]
+struct OldMark {
+    nodes: Vec<OldPorts>,
+}
+
+#[derive(Deserialize)]
+struct OldPorts {
+    peers: u16,
+    clients: u16,
+}
+
 /// The settings file of a node.
 pub(super) fn settings(dir: &Path, node: u64) -> PathBuf {
     dir.join(format!("node-{node}.toml"))
@@ -51,14 +68,20 @@ pub(super) fn settings(dir: &Path, node: u64) -> PathBuf {
 
 impl Folder {
     /// Continues a directory that `program` has made, or fills a new or empty one.
-    pub(super) fn open(dir: &Path, program: &str, nodes: Option<u64>) -> Result<Self, Failure> {
+    pub(super) fn open(dir: &Path, program: &str, nodes: Option<u64>, is_plain: bool) -> Result<Self, Failure> {
         let path = std::path::absolute(dir).context(format!("cannot use {dir:?}"))?;
         let mark_file = path.join(MARK);
+        let mut folder =
+            Self { path: path.clone(), nodes: nodes.unwrap_or(DEFAULT_NODES), is_plain, new_ports: Vec::new() };
         if !mark_file.exists() {
-            let mut folder = Self { path, nodes: nodes.unwrap_or(DEFAULT_NODES), new_ports: Vec::new() };
-            folder.make_empty()?;
-            folder.fill(program)?;
-            return Ok(folder);
+            if is_plain && path.join(OLD_MARK).exists() {
+                folder.adopt()?;
+            } else {
+                folder.make_empty()?;
+                folder.fill()?;
+            }
+            // The mark comes last, so that a directory which lacks a file is not continued.
+            write(&mark_file, &toml::to_string(&Mark { program: program.to_owned(), nodes: folder.nodes })?)?;
         }
 
         let mark: Mark = parse_toml(&read_text(&mark_file)?).context(mark_file.display())?;
@@ -77,7 +100,7 @@ impl Folder {
                 mark.nodes
             )));
         }
-        Ok(Self { path, nodes: mark.nodes, new_ports: Vec::new() })
+        Ok(Self { nodes: mark.nodes, ..folder })
     }
 
     fn make_empty(&self) -> Result<(), Failure> {
@@ -92,28 +115,71 @@ impl Folder {
         fs::set_permissions(&self.path, Permissions::from_mode(MODE)).context(what)
     }
 
-    fn fill(&mut self, program: &str) -> Result<(), Failure> {
+    fn fill(&mut self) -> Result<(), Failure> {
         // A backup can be restored only into a cluster with another name.
         let cluster = format!("dev-{:08x}", getrandom::u32().context("cannot choose a name for the cluster")?);
         let secret = Secret::generate()?;
         secret.save(self.secret())?;
         ClusterCa::from_secret(&secret, &cluster)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
-        self.write_settings(&cluster)?;
-
-        // The mark comes last, so that a directory which lacks a file is not continued.
-        let mark = Mark { program: program.to_owned(), nodes: self.nodes };
-        write(&self.path.join(MARK), &toml::to_string(&mark)?)
+        self.choose_ports(&cluster)
     }
 
-    fn write_settings(&mut self, cluster: &str) -> Result<(), Failure> {
+    /// Writes the settings for the logs and the ports of a directory from before 0.3.0.
+    fn adopt(&mut self) -> Result<(), Failure> {
+        let file = self.path.join(OLD_MARK);
+        let old: OldMark = parse_toml(&read_text(&file)?).context(file.display())?;
+        self.nodes = old.nodes.len() as u64;
+
+        let is_taken = |port: &u16| old.nodes.iter().any(|node| [node.peers, node.clients].contains(port));
+        let free = free_ports::<3>(self.nodes)?.concat();
+        let nodes = old.nodes.iter().zip(free.into_iter().filter(|port| !is_taken(port)));
+        let ports = Vec::from_iter(nodes.map(|(node, metrics)| [node.peers, node.clients, metrics]));
+        self.write_settings("dev", &ports)
+    }
+
+    fn choose_ports(&mut self, cluster: &str) -> Result<(), Failure> {
         self.new_ports = free_ports(self.nodes)?;
-        let ports = &self.new_ports;
+        self.write_settings(cluster, &self.new_ports)
+    }
+
+    fn write_settings(&self, cluster: &str, ports: &[Ports]) -> Result<(), Failure> {
         for (id, own) in (1..).zip(ports) {
-            write(&settings(&self.path, id), &node_settings(cluster, id, *own, ports))?;
+            write(&settings(&self.path, id), &self.node_settings(cluster, id, *own, ports))?;
         }
-        let endpoints = Vec::from_iter(ports.iter().map(|[_, clients, ..]| format!("https://127.0.0.1:{clients}")));
+        let endpoints = self.ids().map(|id| self.endpoint(id)).collect::<Result<Vec<_>, _>>()?;
         let client = format!("endpoints = {endpoints:?}\nca = {CA:?}\ncert = {CERT:?}\nkey = {KEY:?}\n");
         write(&self.client_settings(), &client)
+    }
+
+    fn node_settings(&self, cluster: &str, id: u64, [peers, clients, metrics]: Ports, all: &[Ports]) -> String {
+        let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node[0]));
+        let members = match all {
+            [_] => "single = true".to_owned(),
+            _ => format!("list = [\n{}]", String::from_iter(list)),
+        };
+        let credentials = if self.secret().exists() {
+            format!("cluster = {cluster:?}\nsecret_file = {SECRET:?}")
+        } else {
+            // The logs of the earliest releases belong to the cluster id in their certificates.
+            let CredentialFiles { ca, cert, key, crl } = CredentialFiles::in_dir(CERTS, id);
+            format!("ca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\ncrl = {crl:?}")
+        };
+        // Without TLS, only the clients of a socket can be operators.
+        let security = match (self.is_plain, self.path.as_os_str().len() <= MAX_PATH_FOR_SOCKETS) {
+            (true, true) => format!("plaintext = \"loopback\"\noperator_socket = \"node-{id}.sock\"\n"),
+            (true, false) => "plaintext = \"loopback\"\n".to_owned(),
+            (false, _) => String::new(),
+        };
+
+        format!(
+            "[node]\nid = {id}\ndata_dir = \"node-{id}\"\n\n\
+             [peers]\n{credentials}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
+             [edge]\nlisten = \"127.0.0.1:{clients}\"\n{security}\n\
+             [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\n\
+             [backup]\ndir = \"backups-{id}\"\n\n\
+             [snapshots]\n# A trial stays small.\nhistory_bytes = 0\n\n\
+             [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
+        )
     }
 
     /// None in a directory that is continued, whose nodes know each other by their ports.
@@ -126,7 +192,7 @@ impl Folder {
         for data in self.ids().map(|id| self.path.join(format!("node-{id}"))).filter(|data| data.exists()) {
             fs::remove_dir_all(&data).context(format!("cannot remove {}", data.display()))?;
         }
-        self.write_settings(&self.cluster()?)
+        self.choose_ports(&self.cluster()?)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -175,6 +241,14 @@ impl Folder {
         Ok(self.setting(node, "metrics", "listen")?.map(|listen| format!("http://{listen}/metrics")))
     }
 
+    /// Where a node takes operators, if it takes any.
+    pub(super) fn operator_endpoint(&self, node: u64) -> Result<String, Failure> {
+        match self.setting(node, "edge", "operator_socket")? {
+            Some(socket) => Ok(format!("unix:{}", self.path.join(socket).display())),
+            None => self.endpoint(node),
+        }
+    }
+
     /// Where a node takes clients.
     pub(super) fn endpoint(&self, node: u64) -> Result<String, Failure> {
         let lacking = || Failure::new(format!("{} lacks [edge] listen", settings(&self.path, node).display()));
@@ -192,23 +266,6 @@ impl Folder {
     }
 }
 
-fn node_settings(cluster: &str, id: u64, [peers, clients, metrics]: Ports, all: &[Ports]) -> String {
-    let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node[0]));
-    let members = match all {
-        [_] => "single = true".to_owned(),
-        _ => format!("list = [\n{}]", String::from_iter(list)),
-    };
-    format!(
-        "[node]\nid = {id}\ndata_dir = \"node-{id}\"\n\n\
-         [peers]\ncluster = {cluster:?}\nsecret_file = {SECRET:?}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
-         [edge]\nlisten = \"127.0.0.1:{clients}\"\n\n\
-         [metrics]\nlisten = \"127.0.0.1:{metrics}\"\n\n\
-         [backup]\ndir = \"backups-{id}\"\n\n\
-         [snapshots]\n# A trial stays small.\nhistory_bytes = 0\n\n\
-         [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
-    )
-}
-
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     fs::write(path, text).context(format!("cannot write {}", path.display()))
 }
@@ -218,15 +275,15 @@ mod tests {
     use super::*;
 
     fn refusal(dir: &Path, program: &str, nodes: Option<u64>) -> String {
-        Folder::open(dir, program, nodes).err().expect("refused").to_string()
+        Folder::open(dir, program, nodes, false).err().expect("refused").to_string()
     }
 
     #[test]
     fn only_the_same_program_continues_a_directory_and_with_its_number_of_nodes() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert_eq!(Folder::open(dir.path(), "shop", Some(5)).expect("new").ids(), 1..=5);
+        assert_eq!(Folder::open(dir.path(), "shop", Some(5), false).expect("new").ids(), 1..=5);
         for nodes in [None, Some(5)] {
-            assert_eq!(Folder::open(dir.path(), "shop", nodes).expect("continued").ids(), 1..=5);
+            assert_eq!(Folder::open(dir.path(), "shop", nodes, false).expect("continued").ids(), 1..=5);
         }
 
         assert!(refusal(dir.path(), "shop", Some(3)).contains("--nodes 5"));
@@ -237,7 +294,7 @@ mod tests {
     fn a_directory_with_other_files_is_left_as_it_is() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("a mode");
-        // The mark of `conveyor-raft dev`.
+        // Only `conveyor-raft` has written this mark.
         fs::write(dir.path().join("dev.toml"), "nodes = []").expect("written");
 
         assert!(refusal(dir.path(), "shop", None).contains("is not empty"));
@@ -246,9 +303,22 @@ mod tests {
     }
 
     #[test]
+    fn an_old_directory_without_a_secret_keeps_its_ports_and_its_certificates() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let old = "nodes = [{ peers = 10001, clients = 10002 }, { peers = 10003, clients = 10004 }]";
+        fs::write(dir.path().join(OLD_MARK), old).expect("written");
+
+        let folder = Folder::open(dir.path(), "conveyor-raft", None, true).expect("continued");
+        assert_eq!((folder.ids(), folder.new_ports()), (1..=2, &[][..]));
+        assert_eq!(folder.endpoint(2).expect("an endpoint"), "http://127.0.0.1:10004");
+        let setting = |key| folder.setting(2, "peers", key).expect("settings").expect(key);
+        assert_eq!(["listen", "cert"].map(setting), ["127.0.0.1:10003", "certs/node-2/peer.pem"]);
+    }
+
+    #[test]
     fn the_endpoint_of_a_node_follows_its_edited_settings() {
         let dir = tempfile::tempdir().expect("a directory");
-        let folder = Folder::open(dir.path(), "shop", Some(1)).expect("new");
+        let folder = Folder::open(dir.path(), "shop", Some(1), false).expect("new");
         let socket = format!("unix:{}/1.sock", dir.path().display());
         for (edge, endpoint) in [
             ("listen = '0.0.0.0:7'", "https://127.0.0.1:7"),

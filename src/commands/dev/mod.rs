@@ -1,9 +1,11 @@
-//! A host's `dev`: a trial cluster whose nodes are processes of the host.
+//! `dev`: a trial cluster whose nodes are processes of this program.
 
 mod folder;
 mod lock;
 mod nodes;
+mod ports;
 mod report;
+mod summary;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -17,25 +19,35 @@ use self::folder::Folder;
 use self::lock::Lock;
 use self::nodes::Nodes;
 use self::report::Report;
+use self::summary::Summary;
+use super::client::Client;
+use super::input::{Shape, Source};
 use super::invocation::{Invocation, quoted};
 use super::output::{self, FormatArgs, note, say};
-use super::ports;
-use super::program::Program;
+use super::program::{Machine, Program};
+use super::propose::{self, Feed, Tally};
 use super::signals::Signals;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{Host, ServeArgs, serve};
 
 /// How long a node may take to stop, beside the time for its tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long each call of the input may take.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a trial cluster on this machine, until Ctrl-C.
 ///
 /// Writes a secret, the settings of each node and client.toml into a directory, and starts each node as a process of
-/// this program, on loopback and with TLS. Once the nodes serve, it prints commands to try. A node that is killed
-/// stays dead until you start it again, and no node outlives this command.
+/// this program, on loopback. Once the nodes serve, it prints commands to try. A node that is killed stays dead until
+/// you start it again, and no node outlives this command.
 ///
 /// The nodes read only their files in that directory, which you may edit. They ignore the variables for the settings
 /// of a node, but not those of the program's own sections. Each node logs to a file there.
+///
+/// An input is sent in order and exactly once, and stops at the first line that is invalid, not allowed or of unknown
+/// outcome. The exit code is then 1, 4 or 5. A command that the state machine rejects is no error. When all nodes have
+/// applied the input, its throughput, its latency and the digest of each node are printed. Different digests are a
+/// failure. Of the invalid and of the rejected lines the first ten are listed, all with -o json.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         {program} dev\n  \
@@ -51,8 +63,21 @@ pub(super) struct DevArgs {
     #[arg(long)]
     dir: Option<PathBuf>,
 
+    /// File of JSON commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
+    /// standard input
+    #[arg(long, value_name = "FILE|-")]
+    input: Option<PathBuf>,
+
+    /// Go on after a line that is invalid, not allowed or of unknown outcome
+    #[arg(long, requires = "input")]
+    keep_going: bool,
+
+    /// Exit after the input instead of running until Ctrl-C
+    #[arg(long)]
+    exit: bool,
+
     /// Run only this node, in the directory of a running `dev`
-    #[arg(long, value_name = "ID", requires = "dir", conflicts_with = "nodes")]
+    #[arg(long, value_name = "ID", requires = "dir", conflicts_with_all = ["nodes", "input", "exit"])]
     node: Option<u64>,
 
     #[command(flatten)]
@@ -65,8 +90,9 @@ pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, progr
     if let (Some(dir), Some(node)) = (&args.dir, args.node) {
         return run_node(host, dir, node, filter).await;
     }
-    // A program that cannot be started again gets no directory.
+    // A program that cannot be started again gets no directory, and neither does an unreadable input.
     invocation.again()?;
+    let source = args.input.as_deref().map(|path| open_input(path, program.machine)).transpose()?;
 
     // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
     let mut signals = Signals::install()?;
@@ -74,14 +100,15 @@ pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, progr
         Some(dir) => (dir.clone(), None),
         None => temporary_directory(invocation).map(|made| (made.path().to_owned(), Some(made)))?,
     };
-    let folder = Folder::open(&dir, &invocation.name(), args.nodes)?;
+    let folder = Folder::open(&dir, &invocation.name(), args.nodes, program.has_plain_trial)?;
     let lock = Lock::take(folder.path()).await?;
 
     let variables = host.section_variables();
-    let mut trial = Trial { folder, program, variables, is_temporary: temporary.is_some() };
+    let verdict = if args.has_summary() { Err(Failure::new("interrupted")) } else { Ok(()) };
+    let mut trial = Trial { folder, program, args: &args, variables, is_temporary: temporary.is_some(), verdict };
     let mut nodes = Nodes::default();
     let ran = tokio::select! {
-        Err(failure) = trial.run(&mut nodes, filter.as_deref(), args.format.json()) => Err(failure),
+        ran = trial.run(&mut nodes, filter.as_deref(), source) => ran,
         () = signals.next() => Ok(()),
     };
 
@@ -97,7 +124,21 @@ pub(super) async fn run(host: Host, args: DevArgs, filter: Option<String>, progr
         let _ = temporary.map(TempDir::keep);
         return Err(trial.with_files(&failure));
     }
-    released
+    released.and(trial.verdict)
+}
+
+impl DevArgs {
+    fn has_summary(&self) -> bool {
+        self.input.is_some() || self.exit
+    }
+}
+
+fn open_input(path: &Path, machine: Machine) -> Result<Source, Failure> {
+    match machine {
+        Machine::Extended(extension) => Source::open(path, extension.shape),
+        Machine::Serde(_) => Source::open(path, Shape::Any),
+        Machine::Other => Err(Failure::new("the commands of this program have no JSON form: leave out --input")),
+    }
 }
 
 async fn run_node(mut host: Host, dir: &Path, node: u64, filter: Option<String>) -> Result<(), Failure> {
@@ -118,16 +159,19 @@ fn temporary_directory(invocation: &Invocation) -> Result<TempDir, Failure> {
 struct Trial<'a> {
     folder: Folder,
     program: &'a Program,
+    args: &'a DevArgs,
     /// The variables that are set for the host's sections.
     variables: Vec<String>,
     is_temporary: bool,
+    /// The result of the input, which is that of the command.
+    verdict: Result<(), Failure>,
 }
 
 impl Trial<'_> {
-    /// Returns only if the cluster cannot start.
-    async fn run(&mut self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<!, Failure> {
+    /// Fails if the cluster cannot start. Otherwise it returns only with `--exit`, or if the input has no summary.
+    async fn run(&mut self, nodes: &mut Nodes, filter: Option<&str>, source: Option<Source>) -> Result<(), Failure> {
         let mut retries = 0..ports::RETRIES;
-        let leader = loop {
+        let mut leader = loop {
             match self.start(nodes, filter).await {
                 Err(failure) if ports::is_at_port(&failure, self.folder.new_ports()) && retries.next().is_some() => {
                     *nodes = Nodes::default();
@@ -137,11 +181,26 @@ impl Trial<'_> {
             }
         };
 
+        let json = self.args.format.json();
+        if self.args.has_summary() {
+            let summary = self.summarise(nodes, leader, source).await;
+            self.verdict = summary.as_ref().map_err(Failure::clone).and_then(Summary::verdict);
+            let Ok(summary) = summary else { return Ok(()) };
+            summary.print(json, self.args.input.is_some())?;
+            if self.args.exit {
+                return Ok(());
+            }
+            if let Err(failure) = &self.verdict {
+                note!("error: {failure}");
+            }
+            leader = summary.leader;
+        }
+
         let report = Report::new(&self.folder, nodes, leader, self.program, &self.variables)?;
-        if json {
-            say!("{}", output::json(&report)?);
-        } else {
+        if !json {
             report.print(self.is_temporary);
+        } else if !self.args.has_summary() {
+            say!("{}", output::json(&report)?);
         }
 
         loop {
@@ -156,6 +215,29 @@ impl Trial<'_> {
             nodes.start(self.program.invocation.again()?, &self.folder, id, filter).await?;
         }
         nodes.wait_until_serving(&self.folder.operator()?).await
+    }
+
+    /// Sends the input, and waits until all nodes have applied it.
+    async fn summarise(&self, nodes: &mut Nodes, leader: u64, source: Option<Source>) -> Result<Summary, Failure> {
+        // A follower forwards the commands, since it would name an endpoint of the leader that may have no operators.
+        let ids = std::iter::once(leader).chain(self.folder.ids().filter(|id| *id != leader));
+        let endpoints = ids.map(|id| self.folder.operator_endpoint(id)).collect::<Result<_, _>>()?;
+        let operator = self.folder.operator()?;
+        let client = Client::of(endpoints, Some(operator.clone()), CALL_TIMEOUT, true, self.args.format.json())?;
+
+        let feed = source.map(|source| Feed { client: &client, source, keep_going: self.args.keep_going });
+        let tally = match (feed, self.program.machine) {
+            (Some(feed), Machine::Extended(extension)) => (extension.feed)(feed).await?,
+            (Some(feed), Machine::Serde(parse)) => propose::feed(feed, parse).await?,
+            _ => Tally::default(),
+        };
+
+        let statuses = nodes.wait_until_level(&operator).await?;
+        let state = match self.program.extension() {
+            Some(extension) => (extension.counts)(&client).await?,
+            None => Default::default(),
+        };
+        Summary::new(&self.folder, tally, &statuses, state)
     }
 
     /// The command that continues this directory.

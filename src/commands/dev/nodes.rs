@@ -22,6 +22,8 @@ const POLL: Duration = Duration::from_millis(50);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time `dev` says what it waits for. It does not give up, since a node may have a long log to apply.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the slowest node may take to apply an input.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of the end of a node's log is searched for its error.
 const TAIL_BYTES: u64 = 16 << 10;
 /// How many lines are shown of a node that has ended without an error of the library.
@@ -54,8 +56,9 @@ impl Nodes {
         let endpoint = folder.endpoint(id).context(&what)?;
         // The answers of that process would pass for those of this node, and the printed commands would write to it.
         if status(&endpoint, &folder.operator()?).await.is_ok() {
+            let secret = if endpoint.starts_with("https:") { " with this directory's secret" } else { "" };
             return Err(Failure::new(format!(
-                "{what}: another process with this directory's secret serves at {endpoint}, perhaps from a copy"
+                "{what}: another process{secret} serves at {endpoint}, perhaps from a copy"
             )));
         }
 
@@ -86,10 +89,24 @@ impl Nodes {
                 return Err(Failure::new(format!("node {} cannot start: {}", node.id, node.error(exit))));
             }
 
-            match answers.into_iter().collect::<Result<Vec<_>, _>>().and_then(|all| common_leader(&all)) {
+            match answers.into_iter().collect::<Result<Vec<_>, _>>().and_then(|all| Ok(common_leader(&all)?.node_id)) {
                 Ok(leader) => return Ok(leader),
                 Err(why) if report_at.take_if(|due| *due < Instant::now()).is_some() => note!("still waiting: {why}"),
                 Err(_) => {}
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Waits until all members that run have applied the leader's whole log, and returns their statuses.
+    pub(super) async fn wait_until_level(&mut self, operator: &EdgeIdentity) -> Result<Vec<StatusResponse>, Failure> {
+        let give_up = Instant::now() + LEVEL_TIMEOUT;
+        loop {
+            let running = self.0.iter_mut().filter_map(|node| node.exit().is_none().then_some(&*node));
+            let answers = join_all(running.map(|node| node.status(operator))).await;
+            let level = answers.into_iter().collect::<Result<Vec<_>, _>>().and_then(|all| level_members(&all));
+            if level.is_ok() || Instant::now() > give_up {
+                return level.context(format!("the nodes have not reached one index in {} s", LEVEL_TIMEOUT.as_secs()));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -176,17 +193,29 @@ async fn status(endpoint: &str, operator: &EdgeIdentity) -> Result<StatusRespons
 }
 
 /// The leader that all members follow. A node that was removed in an earlier run follows none.
-fn common_leader(all: &[StatusResponse]) -> Result<u64, Failure> {
+fn common_leader(all: &[StatusResponse]) -> Result<&StatusResponse, Failure> {
     let Some(leader) = all.iter().filter(|status| status.role() == Role::Leader).max_by_key(|status| status.term)
     else {
         let advice = all.iter().find_map(|status| status.failure.as_ref().or(status.advice.as_ref()));
         return Err(Failure::new(advice.map_or("no node leads".to_owned(), |why| format!("no node leads: {why}"))));
     };
 
-    let is_member = |id| id == leader.node_id || leader.peers.iter().any(|peer| peer.node_id == id);
-    let mut members = all.iter().filter(|status| is_member(status.node_id));
-    match members.find(|status| status.leader_id != leader.node_id || status.stopping) {
+    match members(all, leader).find(|status| status.leader_id != leader.node_id || status.stopping) {
         Some(status) => Err(Failure::new(format!("node {} does not follow node {}", status.node_id, leader.node_id))),
-        None => Ok(leader.node_id),
+        None => Ok(leader),
     }
+}
+
+/// The members, if each has applied the leader's whole log and knows its digest.
+fn level_members(all: &[StatusResponse]) -> Result<Vec<StatusResponse>, Failure> {
+    let leader = common_leader(all)?;
+    match members(all, leader).find(|status| status.applied_index != leader.last_index || status.digest.is_empty()) {
+        Some(status) => Err(Failure::new(format!("node {} is at index {}", status.node_id, status.applied_index))),
+        None => Ok(members(all, leader).cloned().collect()),
+    }
+}
+
+fn members<'a>(all: &'a [StatusResponse], leader: &'a StatusResponse) -> impl Iterator<Item = &'a StatusResponse> {
+    let is_member = move |id| id == leader.node_id || leader.peers.iter().any(|peer| peer.node_id == id);
+    all.iter().filter(move |status| is_member(status.node_id))
 }

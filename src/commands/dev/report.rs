@@ -35,7 +35,7 @@ struct Commands {
     write: Option<String>,
     read: Option<String>,
     status: String,
-    certificate: String,
+    certificate: Option<String>,
     kill: Option<String>,
     restart: String,
 }
@@ -59,17 +59,24 @@ impl Report {
         let shell = program.invocation.for_shell();
         // Variables override the content of `client.toml`, but not these flags.
         let endpoints = Vec::from_iter(nodes.iter().map(|node| node.endpoint.as_str())).join(",");
-        let cluster = format!("--endpoint {} --certs {}", quoted(endpoints), quoted(folder.certs()));
+        let mut cluster = format!("--endpoint {}", quoted(endpoints));
+        let mut certificate = None;
+        if nodes.iter().any(|node| node.endpoint.starts_with("https:")) {
+            let [name, secret, certs] = [quoted(folder.cluster()?), quoted(folder.secret()), quoted(folder.certs())];
+            cluster += &format!(" --certs {certs}");
+            certificate = Some(format!(
+                "{shell} certs client NAME --role writer --cluster {name} --secret-file {secret} --dir {certs}"
+            ));
+        }
+
         let commands = Commands {
             write: program.has_propose().then(|| format!("{shell} propose {cluster} 'COMMAND'")),
-            read: program.has_query.then(|| format!("{shell} query {cluster} 'QUERY'")),
+            read: match program.own_read {
+                Some(read) => Some(format!("{shell} {read} {cluster}")),
+                None => program.has_query.then(|| format!("{shell} query {cluster} 'QUERY'")),
+            },
             status: format!("{shell} status --all {cluster}"),
-            certificate: format!(
-                "{shell} certs client NAME --role writer --cluster {} --secret-file {} --dir {}",
-                quoted(folder.cluster()?),
-                quoted(folder.secret()),
-                quoted(folder.certs())
-            ),
+            certificate,
             kill: nodes.iter().find(|node| node.id == leader).map(|node| format!("kill -9 {}", node.pid)),
             restart: format!("{shell} dev --dir {} --node {leader}", quoted(folder.path())),
         };
@@ -97,11 +104,12 @@ impl Report {
         say!("The settings, data and logs are in {dir}{}.", if is_temporary { " until the end" } else { "" });
         say!("The settings of a client are in {client_config}.");
 
+        let is_query = commands.read.as_ref().is_some_and(|read| read.ends_with("'QUERY'"));
         for (heading, command) in [
             ("Write, with JSON in place of COMMAND", commands.write.as_ref()),
-            ("Read, with JSON in place of QUERY", commands.read.as_ref()),
+            (if is_query { "Read, with JSON in place of QUERY" } else { "Read" }, commands.read.as_ref()),
             ("See the status", Some(&commands.status)),
-            ("Issue a client's certificate, as reader, writer or operator", Some(&commands.certificate)),
+            ("Issue a client's certificate, as reader, writer or operator", commands.certificate.as_ref()),
             ("Kill the leader", commands.kill.as_ref()),
             (self.restart_heading().as_str(), Some(&commands.restart)),
         ] {

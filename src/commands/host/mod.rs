@@ -3,15 +3,11 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, FromArgMatches, Subcommand};
-
-use super::dev::{self, DevArgs};
 use super::help;
 use super::invocation::Invocation;
 use super::program::{Machine, Program};
 use super::serde_command::SerdeCommand;
 use crate::server::ServerBuilder;
-use crate::server::failure::Failure;
 use crate::server::program::{Host, process};
 use crate::state_machine::StateMachine;
 
@@ -58,35 +54,21 @@ impl<S: StateMachine> ServerBuilder<S> {
     }
 }
 
-#[derive(Subcommand)]
-enum Command {
-    #[command(display_order = 0)]
-    Dev(DevArgs),
-}
-
 fn command_line(program: &Program) -> clap::Command {
-    help::grouped(program.command_line::<Command>("{program} dev").bin_name(program.invocation.for_help()))
+    help::grouped(program.command_line("{program} dev").bin_name(program.invocation.for_help()))
 }
 
 pub(super) fn run(host: Host, mut args: Vec<OsString>, version: String, machine: Machine) -> ExitCode {
     let has_query = host.has_typed_queries && host.application.is_none();
-    let program = Program { invocation: Invocation::of_process(&args), version, machine, has_query };
+    let program = Program::of_host(Invocation::of_process(&args), version, machine, has_query);
     if args.is_empty() {
         args.push("help".into());
     }
 
     match command_line(&program).no_binary_name(true).try_get_matches_from(args) {
-        Ok(matches) => process::outside_runtime(move || process::run(&matches, execute(&program, host, &matches))),
+        Ok(matches) => process::outside_runtime(move || process::run(&matches, program.execute(host, &matches))),
         Err(error) => process::print_usage(&error),
     }
-}
-
-async fn execute(program: &Program, host: Host, matches: &ArgMatches) -> Result<(), Failure> {
-    if !matches.subcommand_name().is_some_and(Command::has_subcommand) {
-        return program.execute::<Command>(host, matches).await;
-    }
-    let Command::Dev(args) = Command::from_arg_matches(matches)?;
-    dev::run(host, args, process::LogArgs::from_arg_matches(matches)?.log, program).await
 }
 
 #[cfg(test)]

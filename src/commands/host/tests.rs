@@ -4,7 +4,7 @@ const SERDE: Machine = Machine::Serde(SerdeCommand::untyped);
 
 fn program(prefix: &[&str], machine: Machine, has_query: bool) -> Program {
     let process = ["/usr/bin/shop"].iter().chain(prefix).map(OsString::from).collect();
-    Program { invocation: Invocation::new(process, &[]), version: "1.2.3".to_owned(), machine, has_query }
+    Program::of_host(Invocation::new(process, &[]), "1.2.3".to_owned(), machine, has_query)
 }
 
 /// The short and the long help of a command, and of all below it.
@@ -51,7 +51,7 @@ fn examples_and_completions_have_the_prefix_and_paths_do_not() {
     assert!(help.contains("shop node wal verify /var/lib/shop/data\n"));
     assert!(help.contains("Usage: shop node backup create"));
 
-    let shell = program.below_prefix::<Command>();
+    let shell = program.below_prefix();
     assert_eq!(shell.get_name(), "shop");
     assert!(shell.find_subcommand("node").and_then(|node| node.find_subcommand("status")).is_some());
 }

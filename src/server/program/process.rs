@@ -63,7 +63,7 @@ fn fail(failure: &Failure) -> ExitCode {
 
 fn block_on(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let serves = match matches.subcommand() {
-        // A host's `dev` runs each of its nodes with this flag.
+        // `dev` runs each of its nodes with this flag.
         Some(("dev", dev)) => dev.try_contains_id("node").unwrap_or(false),
         command => matches!(command, Some(("serve", _))),
     };

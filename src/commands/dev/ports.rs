@@ -30,7 +30,7 @@ pub(super) fn free_ports<const N: usize>(nodes: u64) -> Result<Vec<[u16; N]>, Fa
     Err(Failure::new(format!("too few ports from {} to {} are free on 127.0.0.1", PORTS.start, PORTS.end - 1)))
 }
 
-/// Whether a node has failed at one of these ports. Of a node in another process, only the text is known.
+/// Whether a node has failed at one of these ports. Only the text of its failure is known.
 pub(super) fn is_at_port(failure: &Failure, ports: &[u16]) -> bool {
     ports.iter().any(|port| failure.to_string().contains(&format!("127.0.0.1:{port}")))
 }
