@@ -90,9 +90,9 @@ mod hedge;
 mod machine;
 mod machine_attempts;
 mod probe;
-mod propose;
 mod reads;
 mod retry;
+mod room;
 mod sessions;
 pub(crate) mod settings;
 mod status;
@@ -109,11 +109,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use conveyor::{Pages, ReadCall, StateAt, WatchNews, Watcher};
+pub use conveyor::{Numbered, Pages, ReadCall, StateAt, WatchNews, Watcher};
 pub use error::ClientError;
 #[cfg(feature = "commands")]
 pub(crate) use machine_attempts::EncodedCommand;
-pub use sessions::numbered::{Numbered, NumberedCommand};
+pub use sessions::numbered::NumberedCommand;
 pub use sessions::numbers::BATCH;
 pub use sessions::session::Session;
 pub use settings::ClientSettingsError;
@@ -222,7 +222,7 @@ impl Client {
                 deadline: options.deadline.min(MAX_DEADLINE),
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
-                leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
+                leader: Leader::new(Arc::clone(&nodes), !options.forward),
                 watches: [watches::room::NARROW_WINDOW, watches::room::WIDE_WINDOW]
                     .map(|window| nodes.with_own_links(Some(window))),
                 wide_watchers: Arc::new(Semaphore::new(watches::room::WIDE_WATCHERS)),
@@ -248,5 +248,18 @@ impl Client {
     /// The deadline of a call that starts now.
     fn until(&self) -> Instant {
         Instant::now() + self.inner.deadline
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_deadline_is_valid() {
+        let mut options = ClientOptions::new(["http://127.0.0.1:1"], None);
+        options.deadline = Duration::MAX;
+        let client = Client::new(options).expect("a client");
+        assert!(client.until() > Instant::now());
     }
 }

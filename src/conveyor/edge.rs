@@ -18,12 +18,16 @@ use crate::grpc::intake::Intake;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
+use crate::grpc::server::hosted::FurtherMethods;
 use crate::grpc::services::backup::MakeReplica;
 use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, Role};
 use crate::node::RaftNode;
 use crate::node::untyped::replica::any_replica;
-use crate::proto::router_server::{self, Router};
+use crate::proto::PROPOSE_STREAM;
+use crate::proto::router_server::Router;
 use crate::router::RouterStateMachine;
+
+const PROPOSE: &str = "/conveyor.raft.v1.Router/Propose";
 
 impl BackupServiceImpl {
     /// Creates the service. The directory is created if missing.
@@ -59,6 +63,9 @@ impl EdgeBuilder {
             self.hosted.check(|name| taken.iter().any(|service| service == name))?;
         }
 
+        self.hosted.further =
+            FurtherMethods { streams: &[PROPOSE_STREAM], propose_once: &[PROPOSE], urgent: &["/RegisterSidecar"] };
+
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]
         let reflection = reflection
@@ -79,8 +86,7 @@ impl EdgeBuilder {
             prepared.edge.closing.subscribe(),
             &prepared.overload,
         ));
-        let path = format!("/{}/Propose", router_server::SERVICE_NAME);
-        prepared.direct.add(Role::Writer, path, &router, |service, request| service.propose(request));
+        prepared.direct.add(Role::Writer, PROPOSE.to_owned(), &router, |service, request| service.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message());
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
 

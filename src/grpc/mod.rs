@@ -80,7 +80,6 @@ pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError, ExpectedServer}
 pub use tonic::{Code, Status};
 
 // The methods that client and server encode without prost.
-pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
 pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit";
 pub(crate) const RUN_STREAM: &str = "/conveyor.raft.v1.MachineStreams/SubmitRuns";
 pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";

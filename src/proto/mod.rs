@@ -24,6 +24,10 @@ pub use generated::*;
 #[cfg(feature = "client")]
 pub use reads::{ListAnswer, ListRequest, ReadAnswer, ReadRequest};
 
+/// The method of `Router` that client and server encode without prost.
+#[cfg(feature = "client")]
+pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
+
 /// Marks a JSON string whose rest is Base64.
 pub(crate) const BASE64_PREFIX: &str = "base64:";
 

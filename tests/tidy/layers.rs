@@ -36,18 +36,6 @@ const DEFAULT_MACHINE: (&str, &str) = ("src/node/mod.rs", "router::RouterStateMa
 /// Conveyor is an ordinary user of the library, so only these places name it or its router, beside `DEFAULT_MACHINE`.
 const OF_CONVEYOR: [&str; 4] = ["src/conveyor/", "src/commands/conveyor/", "src/lib.rs", "src/bin/"];
 
-/// The files that do not keep that rule yet. Add none.
-const STILL_NAME_THE_ROUTER: &[&str] = &[
-    "src/client/connections/leader.rs",
-    "src/client/propose.rs",
-    "src/client/sessions/batch.rs",
-    "src/client/sessions/batch_calls.rs",
-    "src/client/sessions/numbered.rs",
-    "src/client/sessions/once.rs",
-    "src/client/sessions/session.rs",
-    "src/client/streams/items.rs",
-];
-
 /// What the core must not know of: it has no clock, no randomness, no file and no socket.
 const NOT_IN_CORE: &[&str] =
     &["tokio", "quinn", "getrandom", "rustix", "Instant", "SystemTime", "fs", "net", "thread", "env", "process"];
@@ -132,7 +120,7 @@ fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
 /// to it, and pass on that part's public names.
 fn names_of_conveyor(source: &Source, found: &mut Vec<String>) {
     let path = source.path.as_str();
-    if OF_CONVEYOR.iter().chain(STILL_NAME_THE_ROUTER).any(|place| path.starts_with(place)) {
+    if OF_CONVEYOR.iter().any(|place| path.starts_with(place)) {
         return;
     }
 

@@ -6,20 +6,15 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::transport::Channel;
 
-use super::link::{Link, NODE_TIMEOUT};
+use super::link::Link;
 use super::nodes::Nodes;
 use crate::client::error::ClientError;
 use crate::client::probe::Prober;
-use crate::client::retry::{Attempt, NO_ANSWER};
+use crate::client::retry::Attempt;
 use crate::client::streams::call_stream::{CallStream, StreamOutcome};
-use crate::client::streams::items::RouterOutcomes;
 use crate::concurrency::lock;
-use crate::grpc::PROPOSE_STREAM;
-use crate::grpc::details::is_final;
-use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
 use crate::types::Backoff;
 
@@ -29,7 +24,7 @@ const BACKOFF: Backoff = Backoff::between(Duration::from_millis(5), Duration::fr
 /// this long for the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// A stream of the router's commands.
+/// A stream of commands that lasts as long as its connection, if the state machine's service has one.
 pub(in crate::client) type ProposeStream = CallStream<Option<Outcome>>;
 
 /// A connection to the presumed leader.
@@ -39,7 +34,7 @@ pub(in crate::client) struct Connection {
     pub(in crate::client) link: Link,
     pub(in crate::client) prober: Arc<Prober>,
     /// Opened by the first command.
-    stream: OnceCell<ProposeStream>,
+    pub(in crate::client) stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
     left: AtomicBool,
 }
@@ -66,7 +61,6 @@ pub(in crate::client) struct Leader {
     pub(in crate::client) probed: Arc<Nodes>,
     /// Off if followers forward commands, since the leader may not be reachable.
     follow_hints: bool,
-    in_use: InUse,
     state: Mutex<State>,
     /// Failures in a row.
     failures: AtomicU32,
@@ -84,12 +78,11 @@ struct State {
 }
 
 impl Leader {
-    pub(in crate::client) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
+    pub(in crate::client) fn new(nodes: Arc<Nodes>, follow_hints: bool) -> Self {
         Self {
             probed: nodes.with_own_links(None),
             nodes,
             follow_hints,
-            in_use,
             state: Mutex::default(),
             failures: AtomicU32::new(0),
             last_error: StdMutex::new("no node answered".to_owned()),
@@ -115,56 +108,10 @@ impl Leader {
         Some(connection.link.clone())
     }
 
-    /// The stream of the current connection, or a new one.
-    pub(in crate::client) async fn stream(
-        &self,
-        until: Instant,
-    ) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
-        match self.current_stream() {
-            Some(open) => Ok(open),
-            None => Box::pin(self.new_stream(until)).await,
-        }
-    }
-
-    async fn new_stream(&self, until: Instant) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
-        loop {
-            let connection = self.connection(until).await?;
-            let open = connection.stream.get_or_try_init(|| self.open_propose_stream(connection.channel()));
-            let end = match connection.link.is_throttled() {
-                // Another try would begin at the end of the connection's queue.
-                true => until,
-                false => until.min(Instant::now() + NODE_TIMEOUT),
-            };
-
-            match tokio::time::timeout_at(end, open).await {
-                Ok(Ok(stream)) => {
-                    let stream = stream.clone();
-                    return Ok((connection, stream));
-                }
-                Ok(Err(status)) if is_final(&status) => {
-                    return Err(ClientError::Refused(Box::new(status)));
-                }
-                Ok(Err(status)) => self.leave(&connection, "", status.message()).await,
-                Err(_) => self.lost(&connection, NO_ANSWER).await,
-            }
-        }
-    }
-
-    async fn open_propose_stream(&self, channel: Channel) -> Result<ProposeStream, Status> {
-        let (stream, refusal) = CallStream::open(channel, PROPOSE_STREAM, RouterOutcomes, &self.in_use);
-        refusal.await.ok().map_or(Ok(stream), Err)
-    }
-
     /// The open connection, without a timer: this is the path of nearly every command.
-    fn current_connection(&self) -> Option<Arc<Connection>> {
+    pub(in crate::client) fn current_connection(&self) -> Option<Arc<Connection>> {
         let state = self.state.try_lock().ok()?;
         state.current.as_ref().filter(|connection| connection.begin_call(&self.nodes)).cloned()
-    }
-
-    fn current_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
-        let connection = self.current_connection()?;
-        let stream = connection.stream.get()?.clone();
-        Some((connection, stream))
     }
 
     async fn find(&self) -> Result<Arc<Connection>, ClientError> {
@@ -298,7 +245,10 @@ fn pause(failures: u32, hinted: bool) -> Duration {
 mod tests {
     use std::assert_matches;
 
+    use tonic::Status;
+
     use super::*;
+    use crate::grpc::details::is_final;
 
     #[test]
     fn pauses_grow_and_only_the_first_hint_is_followed_at_once() {
@@ -311,7 +261,7 @@ mod tests {
     #[tokio::test]
     async fn an_open_connection_is_not_used_after_the_deadline() {
         let nodes = Arc::new(Nodes::new(Vec::new(), None));
-        let leader = Leader::new(nodes, true, InUse::default());
+        let leader = Leader::new(nodes, true);
         leader.state.lock().await.current = Some(Arc::new(unused("http://127.0.0.1:1")));
         leader.connection(Instant::now() + Duration::from_secs(5)).await.expect("it is open");
         let late = leader.connection(Instant::now()).await.map(drop);
@@ -336,7 +286,7 @@ mod tests {
         port.bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let endpoint = format!("http://{}", port.local_addr().expect("bound"));
         let nodes = Arc::new(Nodes::new(vec![endpoint.clone()], None));
-        let leader = Arc::new(Leader::new(nodes, true, InUse::default()));
+        let leader = Arc::new(Leader::new(nodes, true));
 
         let searching = Arc::clone(&leader);
         let until = Instant::now() + Duration::from_secs(5);

@@ -22,8 +22,7 @@ use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{Attempt, Attempted, lost, now, refused_for_now, retry};
 use crate::grpc::details::is_final;
 use crate::proto::cluster_client::ClusterClient;
-use crate::proto::{self, MachineProposeResponse, ProposeResponse, StatusRequest};
-use crate::router::RouterCommand;
+use crate::proto::{MachineProposeResponse, StatusRequest};
 use crate::session::{OnRefusal, Round};
 use crate::types::LogIndex;
 
@@ -32,26 +31,6 @@ use crate::types::LogIndex;
 const STATUS_TIMEOUTS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 
 impl Session {
-    /// Replicates up to [`BATCH`] commands in order, each exactly once, and returns their results in the same order.
-    /// Faster than single calls; unlike concurrent calls, no command overtakes another, even during leader changes.
-    ///
-    /// # Errors
-    /// If there are too many commands, or as [`number`](Self::number), before anything was sent.
-    pub async fn propose_batch(
-        &self,
-        commands: Vec<RouterCommand>,
-    ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
-        self.propose_router_batch(commands, OnRefusal::Continue).await
-    }
-
-    pub(crate) async fn propose_router_batch(
-        &self,
-        commands: Vec<RouterCommand>,
-        on_refusal: OnRefusal,
-    ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
-        self.propose_in_order(Vec::from_iter(commands.into_iter().map(proto::RouterCommand::from)), on_refusal).await
-    }
-
     /// The commands must have the same encoding, which the call states once.
     #[cfg_attr(not(feature = "commands"), allow(dead_code, reason = "the commands use it"))]
     pub(crate) async fn propose_encoded_batch(
@@ -64,7 +43,7 @@ impl Session {
         Ok(results.into_iter().map(|result| result.map(owned)).collect())
     }
 
-    async fn propose_in_order<C: Batched>(
+    pub(in crate::client) async fn propose_in_order<C: Batched>(
         &self,
         commands: C,
         on_refusal: OnRefusal,

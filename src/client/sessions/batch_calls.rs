@@ -25,10 +25,9 @@ use crate::grpc::{TAKES_RUNS, certainty, detail};
 use crate::in_use::InUse;
 use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, CallOutcomes, Certainty, InSession, Invalid, MachineSubmitRequest, NotAppended, Overloaded,
-    ProposeBatchRequest, ProposeResponse, RunItem, RunItems, SubmitItem, SubmitItems,
+    CallOutcomes, Certainty, InSession, Invalid, MachineSubmitRequest, NotAppended, Overloaded, RunItem, RunItems,
+    SubmitItem, SubmitItems,
 };
 use crate::types::{Incarnation, LogIndex};
 
@@ -39,37 +38,37 @@ type Replies<R = Applied> = Vec<CommandReply<R>>;
 
 /// The index of a command of any state machine, and its encoded response.
 #[derive(Clone)]
-pub(super) struct Applied {
+pub(in crate::client) struct Applied {
     pub(super) index: LogIndex,
     pub(super) response: Option<Bytes>,
 }
 
 /// One attempt.
-pub(super) struct Sending<C: Batched> {
+pub(in crate::client) struct Sending<C: Batched> {
     pub(super) round: Arc<(C, Heard<C::Response>)>,
     /// The commands of the round that it carries.
-    pub(super) open: Range<usize>,
+    pub(in crate::client) open: Range<usize>,
     /// The place of the first of those. The others have consecutive numbers.
-    pub(super) first: InSession,
+    pub(in crate::client) first: InSession,
     pub(super) founding: Option<Incarnation>,
-    pub(super) forward: bool,
-    pub(super) until: Instant,
+    pub(in crate::client) forward: bool,
+    pub(in crate::client) until: Instant,
     /// Only the first attempt may share a stream. A balancer gives each later one to another node.
     pub(super) is_first: bool,
 }
 
 impl<C: Batched> Sending<C> {
-    fn commands(&self) -> &C {
+    pub(in crate::client) fn commands(&self) -> &C {
         &self.round.0
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
+    pub(in crate::client) fn request<T>(&self, message: T) -> Request<T> {
         request_with_founding(message, self.founding, self.until)
     }
 }
 
 /// The commands of a round, with the calls that carry them in order.
-pub(super) trait Batched: Send + Sync + Sized + 'static {
+pub(in crate::client) trait Batched: Send + Sync + Sized + 'static {
     type Response: Send + 'static;
 
     fn count(&self) -> usize;
@@ -83,32 +82,6 @@ pub(super) trait Batched: Send + Sync + Sized + 'static {
         in_use: &InUse,
         sending: Sending<Self>,
     ) -> impl Future<Output = Result<Replies<Self::Response>, Status>> + Send;
-}
-
-impl Batched for Vec<proto::RouterCommand> {
-    type Response = ProposeResponse;
-
-    fn count(&self) -> usize {
-        self.len()
-    }
-
-    fn index(response: &ProposeResponse) -> u64 {
-        response.index
-    }
-
-    async fn send(link: &Link, _: &InUse, sending: Sending<Self>) -> Result<Replies<ProposeResponse>, Status> {
-        let request = sending.request(ProposeBatchRequest {
-            commands: sending.commands()[sending.open.clone()].to_vec(),
-            session: Some(sending.first),
-            forward: sending.forward,
-        });
-        let answer = answer_by(sending.until, RouterClient::new(link.channel()).propose_batch(request)).await?;
-        let reply = |outcome: proto::ProposeOutcome| match outcome.outcome {
-            Some(Outcome::Response(response)) => CommandReply::Final(Ok(response)),
-            outcome => CommandReply::of_failure(outcome),
-        };
-        Ok(answer.into_inner().outcomes.into_iter().map(reply).collect())
-    }
 }
 
 impl Batched for EncodedRound {

@@ -1,7 +1,7 @@
 //! Commands that are applied exactly once: sessions and their sequence numbers.
 
 pub(super) mod batch;
-mod batch_calls;
+pub(super) mod batch_calls;
 pub(super) mod calls;
 mod encoded_round;
 mod heard;

@@ -8,8 +8,6 @@ use super::session::Session;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::Single;
-use crate::proto::ProposeResponse;
-use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -18,7 +16,7 @@ use crate::types::LogIndex;
 pub(in crate::client) struct SequencedCommand<'a, C> {
     session: &'a Session,
     command: C,
-    reserved: Reservation,
+    pub(in crate::client) reserved: Reservation,
     /// What the last call has shown.
     round: Single,
 }
@@ -34,36 +32,6 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         let position = self.session.position(self.reserved.first);
         self.round.restart(client.timeout());
         self.command.replicate(client, Some(&position), &mut self.round).await
-    }
-}
-
-impl Session {
-    /// Assigns a sequence number to a command of the router, which can then be sent until its outcome is known.
-    ///
-    /// # Errors
-    /// If too many commands of the session are in flight until the deadline.
-    pub async fn number(&self, command: RouterCommand) -> Result<Numbered<'_>, ClientError> {
-        SequencedCommand::new(self, command).await.map(Numbered)
-    }
-}
-
-/// A command of the router with a sequence number, from [`Session::number`]. Once it is dropped, it is not sent again.
-#[derive(Debug)]
-pub struct Numbered<'a>(SequencedCommand<'a, RouterCommand>);
-
-impl Numbered<'_> {
-    /// The sequence number in the session.
-    pub fn seq(&self) -> u64 {
-        self.0.reserved.first
-    }
-
-    /// Sends the command until its outcome is known or the deadline passes. Can be called again: the command is still
-    /// applied only once, and returns the same response.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn send(&mut self) -> Result<ProposeResponse, ClientError> {
-        self.0.send().await
     }
 }
 

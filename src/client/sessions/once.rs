@@ -14,29 +14,13 @@ use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{pause, time_left};
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
-use crate::proto::{CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse};
-use crate::router::RouterCommand;
+use crate::proto::{CloseSessionRequest, CloseSessionResponse, Overloaded};
 use crate::session::Round;
 use crate::session::pool::{PooledSession, Turn};
 use crate::state_machine::StateMachine;
 
 /// # Exactly once
 impl Client {
-    /// Applies a command of the router exactly once, and returns its response. The call repeats the command through
-    /// elections and lost answers, until the deadline. For your own state machine, use
-    /// [`TypedClient::propose_once`](crate::client::TypedClient::propose_once).
-    ///
-    /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait.
-    /// [`close`](Self::close) ends them. If you drop the future, the command is applied once or not at all.
-    ///
-    /// # Errors
-    /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
-    /// outcome; another call would then be another command. [`Session::number`](crate::client::Session::number) lets
-    /// you go on asking.
-    pub async fn propose_once(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
-        self.in_pooled_session(&command).await
-    }
-
     pub(in crate::client) async fn propose_typed_once<S: StateMachine>(
         &self,
         command: &S::Command,
@@ -60,7 +44,10 @@ impl Client {
         JoinSet::from_iter(self.inner.sessions.take_idle().into_iter().map(close)).join_all().await;
     }
 
-    async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {
+    pub(in crate::client) async fn in_pooled_session<C: Command>(
+        &self,
+        command: &C,
+    ) -> Result<C::Response, ClientError> {
         let timeout = self.timeout();
         let until = Instant::from_std(timeout.end);
         loop {

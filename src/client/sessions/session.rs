@@ -13,8 +13,7 @@ use super::position::Position;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::config::limits;
-use crate::proto::{KeepAliveRequest, KeepAliveResponse, ProposeResponse};
-use crate::router::RouterCommand;
+use crate::proto::{KeepAliveRequest, KeepAliveResponse};
 use crate::session::pool::SessionId;
 
 /// Idle sessions are kept alive at least this often, with a margin before they expire.
@@ -99,15 +98,6 @@ impl Session {
     /// Id of the session, which is unique in the cluster.
     pub fn id(&self) -> u64 {
         self.id.index
-    }
-
-    /// Replicates a command of the router exactly once and returns its response.
-    ///
-    /// # Errors
-    /// See [`ClientError`]. After `Unknown` the command is not sent again: it was applied once, or never will be. Use
-    /// [`number`](Self::number) to continue until the outcome is known.
-    pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
-        self.number(command).await?.send().await
     }
 
     /// Closes the session, and discards what the cluster remembers of it.

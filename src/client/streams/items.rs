@@ -1,4 +1,4 @@
-//! The items and outcomes of the streams: the router's commands, and commands and queries of any state machine.
+//! The items and outcomes of the streams: commands and queries of any state machine.
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
@@ -6,9 +6,7 @@ use tonic::Status;
 
 use super::call_stream::OutcomeReader;
 use crate::proto::fields::FieldWriter;
-use crate::proto::propose_outcome::Outcome;
-use crate::proto::{CallOutcomes, InSession, ProposeStreamResponse, ReadAt, ReadOptions, RunPart};
-use crate::router::RouterCommand;
+use crate::proto::{CallOutcomes, InSession, ReadAt, ReadOptions, RunPart};
 use crate::types::Incarnation;
 
 /// The largest response or answer that the client reads.
@@ -23,12 +21,6 @@ pub(in crate::client) struct CommandFields {
 }
 
 impl CommandFields {
-    /// Writes a [`ProposeItem`](crate::proto::ProposeItem).
-    pub(in crate::client) fn write_router(self, item: &mut FieldWriter<'_>, command: &RouterCommand) {
-        item.message(2, |fields| command.write(fields.0));
-        self.write(item);
-    }
-
     /// Writes a [`SubmitItem`](crate::proto::SubmitItem).
     pub(in crate::client) fn write_machine(
         self,
@@ -45,7 +37,7 @@ impl CommandFields {
         }
     }
 
-    fn write(self, item: &mut FieldWriter<'_>) {
+    pub(in crate::client) fn write(self, item: &mut FieldWriter<'_>) {
         if let Some(at) = self.session {
             item.message(3, |fields| {
                 fields.number(1, at.session).number(2, at.seq);
@@ -79,24 +71,6 @@ pub(in crate::client) fn write_query(
 pub(in crate::client) fn timeout_ms(now: Instant, until: Instant) -> u32 {
     let millis = until.saturating_duration_since(now).as_millis();
     millis.try_into().unwrap_or(u32::MAX).max(1)
-}
-
-/// Reads the outcomes of the router's commands. One of a kind that this release does not know is `None`.
-pub(in crate::client) struct RouterOutcomes;
-
-impl OutcomeReader for RouterOutcomes {
-    type Message = ProposeStreamResponse;
-    type Outcome = Option<Outcome>;
-
-    const CAN_CANCEL: bool = false;
-
-    fn read(
-        &mut self,
-        message: ProposeStreamResponse,
-        _: Option<Incarnation>,
-    ) -> impl Iterator<Item = (u64, Option<Outcome>)> {
-        message.outcomes.into_iter().map(|item| (item.id, item.outcome.and_then(|outcome| outcome.outcome)))
-    }
 }
 
 /// What a command or a query of any state machine returns.
@@ -175,37 +149,9 @@ impl OutcomeReader for MachineOutcomes {
 mod tests {
     use super::*;
     use crate::client::streams::codec::Items;
-    use crate::proto::{CallOutcome, ProposeItem, ProposeStreamRequest, ReadItem, ReadItems, SubmitItem, SubmitItems};
+    use crate::proto::{CallOutcome, ReadItem, ReadItems, SubmitItem, SubmitItems};
 
     const SESSION: Option<InSession> = Some(InSession { session: 1 << 40, seq: 300, floor: 299 });
-
-    #[test]
-    fn the_routers_items_are_decoded_by_prost_with_every_field() {
-        let commands = [
-            RouterCommand::Noop,
-            RouterCommand::register_sidecar("a", "a:1", ["orders"]),
-            RouterCommand::RenewLease { service_id: "long".repeat(50) },
-        ];
-
-        let mut items = Items::new(127, 0);
-        let mut expected = Vec::new();
-        for command in &commands {
-            for (session, timeout_ms, forward) in [(None, 1, false), (SESSION, 5000, true)] {
-                let fields = CommandFields { session, timeout_ms, forward };
-                expected.push(ProposeItem {
-                    id: items.push(|item| fields.write_router(item, command)),
-                    command: Some(command.clone().into()),
-                    session,
-                    timeout_ms,
-                    unordered: true,
-                    forward,
-                });
-            }
-        }
-
-        assert_eq!(items.decode::<ProposeStreamRequest>().items, expected);
-        assert_eq!(items.next(), 133);
-    }
 
     #[test]
     fn commands_and_queries_are_decoded_by_prost_with_every_field() {

@@ -11,10 +11,10 @@ use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, ServerStreamingService, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::proto::PROPOSE_STREAM;
 use crate::proto::router_server::RouterServer;
 
 use super::service::RouterService;
-use crate::grpc::PROPOSE_STREAM;
 use crate::grpc::server::call_stream::OutcomeMessages;
 use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
 use crate::grpc::server::requests::accepting;

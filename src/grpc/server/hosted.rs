@@ -20,18 +20,30 @@ use super::requests::route_of;
 use super::tonic_errors::Verbatim;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeError;
-use crate::grpc::{PROPOSE_STREAM, READ_STREAM, RUN_STREAM, SUBMIT_STREAM};
+use crate::grpc::{READ_STREAM, RUN_STREAM, SUBMIT_STREAM};
 
 /// The packages whose services every edge has.
 const RESERVED: [&str; 3] = ["conveyor.raft.", "grpc.health.", "grpc.reflection."];
 
 /// How the paths of the edge's own methods end that take a stream of large messages.
-const OWN_STREAMS: [&str; 5] = [PROPOSE_STREAM, SUBMIT_STREAM, RUN_STREAM, READ_STREAM, "/UploadSnapshot"];
+const OWN_STREAMS: [&str; 4] = [SUBMIT_STREAM, RUN_STREAM, READ_STREAM, "/UploadSnapshot"];
+
+/// The paths of the methods that need a special treatment, in the services that a state machine adds to the edge's.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FurtherMethods {
+    /// They take a stream of large messages.
+    pub(crate) streams: &'static [&'static str],
+    /// They hand one command to the node, and then only wait.
+    pub(crate) propose_once: &'static [&'static str],
+    /// They keep something alive, and go first under overload. The end of a path is enough.
+    pub(crate) urgent: &'static [&'static str],
+}
 
 /// Tells the kind of a request from its path.
 #[derive(Clone)]
 pub(crate) struct RequestKinds {
     hosted_services: BTreeSet<String>,
+    pub(super) further: FurtherMethods,
 }
 
 impl RequestKinds {
@@ -39,7 +51,9 @@ impl RequestKinds {
         let service = path.split('/').nth(1).unwrap_or_default();
         match self.hosted_services.contains(service) {
             true => RequestKind::Hosted,
-            false if OWN_STREAMS.iter().any(|end| path.ends_with(end)) => RequestKind::Stream,
+            false if OWN_STREAMS.iter().chain(self.further.streams).any(|end| path.ends_with(end)) => {
+                RequestKind::Stream
+            }
             false => RequestKind::Unary,
         }
     }
@@ -51,6 +65,7 @@ type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 pub(crate) struct Hosted {
     services: Vec<(String, Role, Boxed)>,
     pub(crate) descriptors: Vec<&'static [u8]>,
+    pub(crate) further: FurtherMethods,
 }
 
 impl Hosted {
@@ -115,7 +130,7 @@ impl Hosted {
     }
 
     pub(crate) fn request_kinds(&self) -> RequestKinds {
-        RequestKinds { hosted_services: self.names().collect() }
+        RequestKinds { hosted_services: self.names().collect(), further: self.further }
     }
 
     pub(crate) fn describe(&self, reflection: Reflection<'static>) -> Reflection<'static> {

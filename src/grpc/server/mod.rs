@@ -15,7 +15,7 @@ mod frame_limit;
 mod frames;
 pub(super) mod go_away;
 pub(super) mod handshake;
-pub(super) mod hosted;
+pub(crate) mod hosted;
 pub(crate) mod lifetime;
 pub(super) mod listener;
 pub(super) mod metrics;

@@ -31,11 +31,7 @@ use crate::grpc::refusal_size::bound_status;
 
 /// The methods that hand one command to the node and then only wait. Any other handler must end with its call, since an
 /// attempt after a cancellation could undo what the caller has done since.
-const PROPOSE_ONCE: [&str; 3] = [
-    "/conveyor.raft.v1.Machine/Propose",
-    "/conveyor.raft.v1.MachineCommands/Submit",
-    "/conveyor.raft.v1.Router/Propose",
-];
+const PROPOSE_ONCE: [&str; 2] = ["/conveyor.raft.v1.Machine/Propose", "/conveyor.raft.v1.MachineCommands/Submit"];
 
 #[cfg(test)]
 thread_local! {
@@ -73,7 +69,7 @@ pub(crate) struct RoutedCalls {
     runtime: Handle,
     meter: Arc<Meter>,
     budget: Arc<RequestBudget>,
-    kinds: RequestKinds,
+    pub(super) kinds: RequestKinds,
 }
 
 impl RoutedCalls {
@@ -129,7 +125,7 @@ impl RoutedCalls {
 
         let path = request.uri().path();
         let kind = self.kinds.of(path);
-        let proposes_once = PROPOSE_ONCE.contains(&path);
+        let proposes_once = PROPOSE_ONCE.contains(&path) || self.kinds.further.propose_once.contains(&path);
         let account = match kind {
             RequestKind::Stream => StreamAccount::new(&self.budget),
             _ => None,

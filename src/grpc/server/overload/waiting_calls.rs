@@ -25,12 +25,11 @@ use crate::types::Limit;
 
 /// How the paths of calls end that keep a client, a lease or the node itself alive. A deregistration is among them so
 /// that no later registration passes it.
-const URGENT_PATHS: [&str; 7] = [
+const URGENT_PATHS: [&str; 6] = [
     "/Heartbeat",
     "/KeepAlive",
     "/Register",
     "/Deregister",
-    "/RegisterSidecar",
     "/conveyor.raft.v1.Cluster/Membership",
     "/grpc.health.v1.Health/Check",
 ];
@@ -94,7 +93,8 @@ impl<'a> WaitingCalls<'a> {
             return Some(call);
         }
         let path = call.request.uri().path();
-        if self.are_all_urgent || URGENT_PATHS.iter().any(|end| path.ends_with(end)) {
+        let further = self.urgent.routed.kinds.further.urgent;
+        if self.are_all_urgent || URGENT_PATHS.iter().chain(further).any(|end| path.ends_with(end)) {
             self.urgent.push(call);
         } else {
             self.others.push(call);

@@ -1,20 +1,19 @@
-//! Proposes commands, and retries them until the outcome is known.
+//! Proposes the router's commands on a stream, and retries them until the outcome is known.
 
 use std::sync::Arc;
 
-use tokio::sync::SemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::Client;
-use super::connections::leader::{Connection, ProposeStream};
-use super::connections::link::NODE_TIMEOUT;
-use super::error::ClientError;
-use super::failures::final_result;
-use super::hedge::OpenAttempts;
-use super::retry::{Attempt, Attempted, GRACE, Single, deadline, retry};
-use super::sessions::position::{Command, Position};
-use super::streams::call_stream::StreamOutcome;
-use super::streams::items::{CommandFields, timeout_ms};
+use crate::client::Client;
+use crate::client::connections::leader::{Connection, ProposeStream};
+use crate::client::connections::link::NODE_TIMEOUT;
+use crate::client::error::ClientError;
+use crate::client::failures::final_result;
+use crate::client::hedge::OpenAttempts;
+use crate::client::retry::{Attempt, Attempted, GRACE, Single, retry};
+use crate::client::sessions::position::{Command, Position};
+use crate::client::streams::call_stream::StreamOutcome;
+use crate::client::streams::items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
@@ -41,32 +40,13 @@ impl Command for RouterCommand {
 
 impl Client {
     /// Replicates a command of the router and returns its response. The command is applied at most once. For your own
-    /// state machine, use [`TypedClient::propose`](super::TypedClient::propose).
+    /// state machine, use [`TypedClient::propose`](crate::client::TypedClient::propose).
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         command.replicate(self, None, &mut self.single()).await
-    }
-
-    /// Waits until `count` more commands fit into [`under_way`](super::ClientOptions::under_way).
-    pub(super) async fn room(&self, count: u32, until: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
-        if let Ok(room) = self.inner.room.try_acquire_many(count) {
-            return Ok(room);
-        }
-        // Only a call that has to wait needs a timer.
-        match Box::pin(timeout_at(until, self.inner.room.acquire_many(count))).await {
-            Ok(Ok(room)) => Ok(room),
-            _ => Err(ClientError::Deadline { why: "too many commands are in flight".to_owned() }),
-        }
-    }
-
-    pub(super) async fn room_for_one(&self, round: &mut Single) -> Result<SemaphorePermit<'_>, ClientError> {
-        self.room(1, deadline(round)).await.map_err(|error| {
-            round.refuse(error);
-            ClientError::of(round.failure(0))
-        })
     }
 
     /// Sends a command once.
@@ -78,7 +58,7 @@ impl Client {
         until: Instant,
     ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
-        let (connection, stream) = leader.stream(until).await?;
+        let (connection, stream) = self.stream(until).await?;
         if let Some(position) = position {
             if let Some(founding) = other_founding(&stream, position) {
                 return Box::pin(self.leave_other_cluster(&connection, founding)).await;
@@ -193,8 +173,6 @@ fn other_founding(stream: &ProposeStream, position: &Position<'_>) -> Option<Inc
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::client::ClientOptions;
 
@@ -205,13 +183,5 @@ mod tests {
         let client = Client::new(options).expect("a client");
         let size = size_of_val(&client.propose(RouterCommand::Noop));
         assert!(size <= 1024, "{size} bytes");
-    }
-
-    #[test]
-    fn the_longest_deadline_is_valid() {
-        let mut options = ClientOptions::new(["http://127.0.0.1:1"], None);
-        options.deadline = Duration::MAX;
-        let client = Client::new(options).expect("a client");
-        assert!(client.until() > Instant::now());
     }
 }
