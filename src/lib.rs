@@ -85,18 +85,20 @@
 //! | `testing` | yes | a cluster in one process, and conformance tests for state machines |
 //! | `grpc` | yes | the gRPC services for clients; includes `client` and `backup` |
 //! | `cli` | yes | the `conveyor-raft` program |
+//! | `router` | yes | Conveyor's state machine, with its calls in `client` and its service in `grpc` |
 //! | `client` | through `grpc` | the Rust client, without the servers |
 //! | `backup` | through `grpc` | backup files |
 //! | `conveyor` | through `cli` | the gRPC services that Conveyor's own programs call |
 //! | `server` | through `cli` | a node with the settings and probes of the program, and `serve`; includes `grpc` |
 //! | `commands` | through `cli` | `dev` and all other commands for your own program; includes `server` |
-//! | `sim` | no | the deterministic simulator |
+//! | `sim` | no | the deterministic simulator; includes `router` |
 //!
-//! With `default-features = false`, the crate depends on neither tonic nor clap.
+//! With `default-features = false`, the crate builds nothing of Conveyor, and depends on neither tonic nor clap.
 //!
 // Without its feature, a module's link leads to the table above.
 #![cfg_attr(not(feature = "server"), doc = "[`server`]: #features")]
 #![cfg_attr(not(feature = "testing"), doc = "[`testing`]: #features")]
+#![cfg_attr(not(feature = "router"), doc = "[`router`]: #features")]
 #![cfg_attr(not(feature = "client"), doc = "[`client`]: #features")]
 // On docs.rs, which has a nightly compiler, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -112,7 +114,7 @@ pub mod backup;
 mod commands;
 mod concurrency;
 pub mod config;
-#[cfg(feature = "grpc")]
+#[cfg(all(feature = "grpc", feature = "router"))]
 pub mod conveyor;
 #[doc(hidden)]
 pub mod core;
@@ -130,6 +132,7 @@ mod pki;
 pub mod proto;
 pub mod quic;
 // The router's files lie with the rest of Conveyor's control plane.
+#[cfg(feature = "router")]
 #[path = "conveyor/router/mod.rs"]
 pub mod router;
 #[cfg(feature = "server")]
@@ -177,6 +180,7 @@ pub use node::{
 #[doc(inline)]
 pub use quic::{CongestionControl, Credentials, PeerCompression, Secret};
 pub use quic::{RaftTransport, RaftTransportService};
+#[cfg(feature = "router")]
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
 #[doc(inline)]
 pub use state_machine::{

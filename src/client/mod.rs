@@ -36,7 +36,8 @@
 //! ```
 //!
 //! A [`TypedClient`] serves your own state machine. It is a thin layer over [`Client`], which has the calls that do not
-//! depend on a state machine, and whose `propose`, `propose_once` and `watch` serve only Conveyor's router.
+//! depend on a state machine, and whose `propose`, `propose_once` and `watch` serve only Conveyor's router. Those need
+//! the feature `router`.
 //!
 //! # Retries
 //! | call | retried |
@@ -81,6 +82,7 @@
 
 mod at_leader;
 mod connections;
+#[cfg(feature = "router")]
 #[path = "../conveyor/client/mod.rs"]
 mod conveyor;
 mod error;
@@ -109,6 +111,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+#[cfg(feature = "router")]
 pub use conveyor::{Numbered, Pages, ReadCall, StateAt, WatchNews, Watcher};
 pub use error::ClientError;
 #[cfg(feature = "commands")]

@@ -65,4 +65,21 @@ pub(crate) use watch::STALL;
 
 /// The state machine of a [`RaftNode`] and its kin where a type names none, as Conveyor's programs expect. This is the
 /// one name that a module takes from a higher layer.
+#[cfg(feature = "router")]
 pub(crate) type DefaultStateMachine = crate::router::RouterStateMachine;
+#[cfg(not(feature = "router"))]
+pub(crate) type DefaultStateMachine = crate::state_machine::InMemory<NoState>;
+
+/// Without the feature `router`, a node's type has to name its state machine. No node can run this one.
+#[cfg(not(feature = "router"))]
+#[doc(hidden)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub enum NoState {}
+
+#[cfg(not(feature = "router"))]
+impl crate::state_machine::SerdeStateMachine for NoState {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: &crate::state_machine::ApplyContext, (): ()) {}
+}

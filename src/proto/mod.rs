@@ -1,6 +1,6 @@
 //! The protobuf messages of the client API; with the features `client` and `grpc` also its clients and servers.
 //!
-//! The program prints them as JSON by `serde`, except commands: see [`router::json`](crate::router::json).
+//! The program prints them as JSON by `serde`, except commands: see `router::json`.
 //!
 //! Two names also exist elsewhere in the crate. [`Certainty`] belongs to gRPC calls, and [`crate::Certainty`] to an
 //! embedded node. [`Role`] says whether a node leads or follows, whereas `grpc::Role` says what a caller may do, and
@@ -25,7 +25,7 @@ pub use generated::*;
 pub use reads::{ListAnswer, ListRequest, ReadAnswer, ReadRequest};
 
 /// The method of `Router` that client and server encode without prost.
-#[cfg(feature = "client")]
+#[cfg(all(feature = "client", feature = "router"))]
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
 
 /// Marks a JSON string whose rest is Base64.
