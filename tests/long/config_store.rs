@@ -27,6 +27,7 @@ use crate::support::metrics::until;
 use store::{Setting, Store};
 
 const README: &str = include_str!("../../examples/config_store/README.md");
+const PYTHON_README: &str = include_str!("../../examples/python/README.md");
 const KEYS: u64 = 7;
 
 #[test]
@@ -35,15 +36,15 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     let imports = ["-c", "import grpc, grpc_reflection, msgpack"];
     let imported = Command::new(&python).args(imports).output();
     let installed = imported.is_ok_and(|output| output.status.success());
-    if !common::needs("the packages of tests/serve/python/requirements.txt", installed) {
+    if !common::needs("the packages of examples/python/requirements.txt", installed) {
         return;
     }
     let program = example("config_store");
     let _guard = common::real_time_guard();
     let folder = common::clusters::folder();
     let dir = folder.path();
-    fs::write(dir.join("client.py"), blocks(README, "python")[0]).expect("written");
-    let script = at_own_address(&blocks(README, "sh").concat()).replace("python3", &python);
+    fs::write(dir.join("client.py"), blocks(PYTHON_README, "python")[0]).expect("written");
+    let script = at_own_address(&blocks(README, "sh").concat()) + &format!("{python} -B client.py\n");
     let parent = |file: &str| Path::new(file).parent().expect("a folder").to_owned();
     let path = format!(
         "{}:{}:{}",
@@ -54,6 +55,7 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     let output = File::create(dir.join("output")).expect("a file");
     let mut shell = Command::new("sh");
     shell.args(["-ec", &script]).current_dir(dir).env("PATH", path);
+    shell.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python"));
     shell.stdout(output.try_clone().expect("a copy")).stderr(output);
     let mut shell = KilledOnDrop(shell.process_group(0).spawn().expect("it starts"));
     let _jobs = Jobs(Pid::from_child(&shell.0));
@@ -63,9 +65,17 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     let output = read("output");
     assert!(status.success(), "{output}");
     let mut rest = output.as_str();
-    for expected in
-        ["Done", "Conflict", r#""value":"red""#, "ifVersion", "refused", "was red", "Done", "/app/colour is now green"]
-    {
+    for expected in [
+        "Done",
+        "Conflict",
+        r#""value":"red""#,
+        "ifVersion",
+        "refused",
+        "was",
+        "red",
+        "Done",
+        "/app/colour is now green",
+    ] {
         let found = rest.split_once(expected);
         rest = found.unwrap_or_else(|| panic!("expected {expected} in order: {output}")).1;
     }

@@ -12,40 +12,25 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from google.protobuf.descriptor_pool import DescriptorPool
-from google.protobuf.message_factory import GetMessageClass
-from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from conveyor_client import Node
 
 ADDRESS, FOLDER, PID = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
 TIMEOUT = 300
 
 
-class Router:
-    """The service Router, with the types that the node describes by reflection."""
+class Router(Node):
+    """The service Router."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         grpc.channel_ready_future(channel).result(TIMEOUT)
-        self.channel = channel
-        self.pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
-        self.service = self.pool.FindServiceByName("conveyor.raft.v1.Router")
-
-    def method(self, name: str) -> Any:
-        """Returns a method that takes its requests as dictionaries."""
-        method = self.service.methods_by_name[name]
-        request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
-        kinds = ["stream" if streams else "unary" for streams in (method.client_streaming, method.server_streaming)]
-        return getattr(self.channel, "_".join(kinds))(
-            f"/{self.service.full_name}/{name}",
-            request_serializer=lambda fields: request(**fields).SerializeToString(),
-            response_deserializer=response.FromString,
-        )
+        super().__init__(channel)
 
     def commit(self, source: str, offset: int) -> int:
         """Commits an offset, and returns the index of its entry."""
-        return int(self.method("Propose")({"command": commit(source, offset)}, timeout=TIMEOUT).index)
+        return int(self.method("Router", "Propose")({"command": commit(source, offset)}, timeout=TIMEOUT).index)
 
     def offsets(self, source: str) -> list[int]:
-        answer = self.method("GetSourceOffsets")({"source_id": source}, timeout=TIMEOUT)
+        answer = self.method("Router", "GetSourceOffsets")({"source_id": source}, timeout=TIMEOUT)
         return [record.offset for record in answer.offsets]
 
 
@@ -98,7 +83,7 @@ class OrdinaryClients(unittest.TestCase):
 
         with tls_channel() as channel:
             router = Router(channel)
-            answers = router.method("ProposeStream")(requests(), timeout=TIMEOUT)
+            answers = router.method("Router", "ProposeStream")(requests(), timeout=TIMEOUT)
             applied = [it.id for answer in answers for it in answer.outcomes if it.outcome.HasField("response")]
             self.assertEqual(sorted(applied), list(numbers))
             self.assertEqual(router.offsets("stream"), [numbers[-1]])
@@ -106,9 +91,9 @@ class OrdinaryClients(unittest.TestCase):
     def test_a_watch_outlasts_calls_that_time_out_during_a_stall(self) -> None:
         with tls_channel() as channel:
             router = Router(channel)
-            watch = router.method("Watch")({}, timeout=TIMEOUT)
+            watch = router.method("Router", "Watch")({}, timeout=TIMEOUT)
             self.assertTrue(next(watch).HasField("state"))
-            propose = router.method("Propose")
+            propose = router.method("Router", "Propose")
             with stalled():
                 calls = [propose.future({"command": {"noop": {}}}, timeout=0.5) for _ in range(200)]
                 self.assertEqual({call.code() for call in calls}, {grpc.StatusCode.DEADLINE_EXCEEDED})
