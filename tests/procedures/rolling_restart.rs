@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use conveyor_raft::RouterCommand;
+use conveyor_raft::client::{Client, ClientOptions};
 use tokio::sync::watch;
 
 use crate::common;
 use crate::common::processes::{BINARY, Site, TIMEOUT, run, stderr};
-use crate::support::client::Caller;
+use crate::support::client::{Caller, operator};
 use crate::support::history::History;
 
 async fn load(mut caller: Caller, stop: watch::Receiver<bool>) -> History {
@@ -62,6 +64,11 @@ async fn a_rolling_restart_loses_and_repeats_no_command() {
         assert!(check.status.success(), "{}", stderr(&check));
         *slot = Some(site.start_program(program, node));
         until(&site, node, &["health"]).await;
+
+        // A new pool marks its session. An old node must ignore that, and a new one must not pass it on to old ones.
+        let options = ClientOptions::new([site.endpoint(node)], Some(operator(&site)));
+        let client = Client::new(ClientOptions { forward: true, deadline: TIMEOUT, ..options }).expect("a client");
+        client.propose_once(RouterCommand::Noop).await.expect("applied");
     }
     told.send_replace(true);
     let history = commands.await.expect("every command has its fate");
