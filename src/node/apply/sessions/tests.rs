@@ -1,6 +1,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::*;
 use crate::error::SessionRefusal;
@@ -416,6 +417,6 @@ fn a_long_record_has_the_hash_of_its_bytes() {
         client.responses.insert(seq, Some(b"response"));
         let mut record = Vec::new();
         client.encode(5, &mut record);
-        assert_eq!(client.hash(5), xxhash_rust::xxh3::xxh3_128(&record));
+        assert_eq!(client.hash(5), xxh3_128(&record));
     }
 }

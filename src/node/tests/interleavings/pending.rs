@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::concurrency::modelled as sync;
 use crate::error::ProposeError;
-use crate::node::proposal::{ordering, peer_reply, pipeline_reply, trace};
+use crate::node::proposal::{command_run, ordering, peer_reply, pipeline_reply, trace};
 use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use sync::{check, thread};
