@@ -96,7 +96,7 @@ pub(crate) struct RunAnswer {
 /// The outcomes of consecutive commands.
 pub(crate) enum RunOutcomes {
     /// All were applied, in the entries from this index on. It holds a `Vec` of the state machine's responses.
-    Applied(LogIndex, AnyResponse),
+    Applied(#[cfg_attr(not(feature = "grpc"), allow(dead_code))] LogIndex, AnyResponse),
     Each(Vec<Result<(LogIndex, AnyResponse), ProposeError>>),
 }
 
