@@ -13,6 +13,7 @@ mod frame;
 pub mod fuzz;
 mod header;
 mod hello;
+pub(crate) mod joined;
 pub(crate) mod query;
 #[cfg(test)]
 mod tests;
@@ -47,10 +48,12 @@ pub(crate) const MAX_INDEX: LogIndex = 1 << 62;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extensions {
     pub(crate) lz4: bool,
+    /// A forwarded run may be [`joined`].
+    pub(crate) joined_runs: bool,
 }
 
 impl Extensions {
-    pub(crate) const ALL: Self = Self { lz4: true };
+    pub(crate) const ALL: Self = Self { lz4: true, joined_runs: true };
 }
 
 /// A receiver's limits. Both sides send within the smaller ones.

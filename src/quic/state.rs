@@ -183,7 +183,7 @@ impl Shared {
 
     /// The extensions with which this node sends on a connection that it has dialled.
     pub(super) fn sends_with(&self, link: &Link) -> Extensions {
-        Extensions { lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4 }
+        Extensions { lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4, ..link.extensions }
     }
 
     pub(super) fn emit(&self, event: NetworkEvent) {

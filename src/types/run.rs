@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 /// The most items of a run.
 pub(crate) const MAX_COUNT: usize = 256;
 /// The most bytes of a run of several items. The leader can use none of them until all have arrived.
-const MAX_BYTES: usize = 32 << 10;
+pub(crate) const MAX_BYTES: usize = 32 << 10;
 /// A longer item travels alone, since copying it would cost more than its bookkeeping.
 const MAX_ITEM: usize = 2 << 10;
 /// Bytes of the length before each item.

@@ -41,7 +41,7 @@ pub(crate) fn carry(message: &Message, body: &[Bytes], limits: FrameLimits) -> R
 pub(crate) struct FrameAssembler<F> {
     class: LinkClass,
     replies: bool,
-    extensions: Extensions,
+    pub(super) extensions: Extensions,
     pub(super) limits: FrameLimits,
     pub(super) chunks: Chunks,
     head: Option<Head>,

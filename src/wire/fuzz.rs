@@ -63,7 +63,7 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     let limits = FrameLimits { body: limit, entry: limit };
     let replies = which & 4 != 0;
     let class = LinkClass::ALL.get(usize::from(which & 3)).copied().unwrap_or(LinkClass::Control);
-    let extensions = Extensions { lz4: which & 8 != 0 };
+    let extensions = Extensions { lz4: which & 8 != 0, joined_runs: which & 8 != 0 };
     let read = |pieces: &[Bytes]| match class {
         LinkClass::Forward => {
             let frames = ForwardAssembler::new(class, replies, limits);

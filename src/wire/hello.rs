@@ -24,6 +24,7 @@ const BATCHES_AND_RUNS: u8 = 2 | 8;
 const ABSTAINS: u8 = 4;
 /// See [`split_offer`].
 const OFFERS_LEVEL_5: u8 = 16;
+const JOINED_RUNS: u8 = 32;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -166,7 +167,7 @@ impl Hello {
                 peer_address,
                 client_endpoint,
             },
-            extensions: Extensions { lz4: bits & EXTENSION_LZ4 != 0 },
+            extensions: Extensions { lz4: bits & EXTENSION_LZ4 != 0, joined_runs: bits & JOINED_RUNS != 0 },
         })
     }
 
@@ -175,6 +176,7 @@ impl Hello {
         let facts = &self.facts;
         let (offer, offers_level_5) = split_offer(facts.knows_level);
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
+            | (u8::from(self.extensions.joined_runs) * JOINED_RUNS)
             | BATCHES_AND_RUNS
             | (u8::from(facts.abstains) * ABSTAINS)
             | (u8::from(offers_level_5) * OFFERS_LEVEL_5);

@@ -5,10 +5,12 @@ use bytes::{Bytes, BytesMut};
 use crate::quic::limits::COPY_BELOW;
 use crate::quic::link::send_queue::splice;
 use crate::types::EntryKind;
-use crate::wire::{Compressor, Extensions, ForwardBatch, ForwardRequest, mark_compressed};
+use crate::wire::{Compressor, Extensions, ForwardBatch, ForwardRequest, joined, mark_compressed};
 
 /// A batch ends at this length, since the leader can use none of it until all has arrived.
 const BATCH_BYTES: usize = 32 << 10;
+/// A run of fewer bytes compresses badly by itself.
+const SHORT_RUN: usize = 4 << 10;
 
 /// The frames of one write.
 #[derive(Default)]
@@ -20,16 +22,21 @@ pub(crate) struct Burst {
     tail: BytesMut,
     batch: ForwardBatch,
     compressor: Option<Compressor>,
+    joins_runs: bool,
 }
 
 impl Burst {
     pub(crate) fn new(extensions: Extensions) -> Self {
-        Self { compressor: extensions.lz4.then(Compressor::default), ..Self::default() }
+        Self {
+            compressor: extensions.lz4.then(Compressor::default),
+            joins_runs: extensions.joined_runs,
+            ..Self::default()
+        }
     }
 
     /// Whether a run of several commands is sent as one request. Short runs would compress worse than one batch of all.
-    pub(crate) fn takes_runs(&self) -> bool {
-        self.compressor.is_none()
+    pub(crate) fn takes_run(&self, payloads: &[u8]) -> bool {
+        self.compressor.is_none() || payloads.len() >= SHORT_RUN
     }
 
     /// Adds the request with the next number. A run or a large payload gets a frame of its own.
@@ -40,7 +47,8 @@ impl Burst {
             }
         } else {
             self.close_batch();
-            self.frame(payload, |len, out| request.encode(len, out));
+            let joined = self.joins_runs.then(|| joined::join(payload, request.count)).flatten();
+            self.frame(joined.as_ref().unwrap_or(payload), |len, out| request.encode(len, out));
         }
     }
 

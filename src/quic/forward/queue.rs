@@ -384,7 +384,7 @@ impl State {
     fn take(&mut self, burst: &mut Burst, now: Instant) -> u64 {
         let first_id = self.next_id;
         while let Some((forward, deadline)) = self.next_to_leave() {
-            if burst.takes_runs() || forward.reply.count() == 1 {
+            if burst.takes_run(&forward.payload) || forward.reply.count() == 1 {
                 self.send(forward, deadline, burst, now);
                 continue;
             }
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_answered_in_any_parts_and_goes_singly_with_lz4() {
+    fn a_run_is_answered_in_any_parts_and_a_short_one_goes_singly_with_lz4() {
         for (extensions, frames) in [(Extensions::default(), (1, 0)), (Extensions::ALL, (1, 1))] {
             let forwards = Forwards::default();
             let (told, answers) = channel();

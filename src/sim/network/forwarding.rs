@@ -211,8 +211,9 @@ impl Links {
         let connection = self.connect(follower, to);
 
         let all = &mut self.forwarding;
-        let takes_runs = connection.is_none_or(|number| Burst::new(all.connections[&number].extensions).takes_runs());
-        let forwards = if takes_runs { forwards } else { forwards.into_iter().flat_map(Forward::singles).collect() };
+        let burst = Burst::new(connection.map(|number| all.connections[&number].extensions).unwrap_or_default());
+        let parts = |run: Forward| if burst.takes_run(&run.payload) { vec![run] } else { run.singles().collect() };
+        let forwards: Vec<_> = forwards.into_iter().flat_map(parts).collect();
 
         let mut requests = Vec::new();
         for forward in forwards {
@@ -279,7 +280,7 @@ impl Links {
 
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
-        let extensions = Extensions { lz4: random.chance(200) };
+        let extensions = Extensions { lz4: random.chance(200), ..Extensions::ALL };
         let own = self.ports.get(&follower.0)?;
         let peer = self.ports.get(&to)?;
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {

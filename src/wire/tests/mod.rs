@@ -586,7 +586,7 @@ fn hello_is_pinned_and_comes_back() {
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    *bytes.last_mut().expect("the extensions") |= 0xe0;
+    *bytes.last_mut().expect("the extensions") |= 0xc0;
     bytes.extend_from_slice(b"something new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
@@ -597,7 +597,7 @@ fn hello_tail_of_a_newer_version_is_ignored() {
 fn extensions_and_an_abstention_follow_the_addresses() {
     let mut abstaining = hello();
     abstaining.facts.abstains = true;
-    for (sent, bit) in [(Hello { extensions: Extensions::ALL, ..hello() }, 1), (abstaining, 4)] {
+    for (sent, bit) in [(Hello { extensions: Extensions::ALL, ..hello() }, 1 | 32), (abstaining, 4)] {
         let mut expected = hello().encode().to_vec();
         *expected.last_mut().expect("the extensions") |= bit;
         assert_eq!(sent.encode(), expected);
