@@ -20,5 +20,7 @@ pub(crate) mod round_size;
 mod tests;
 
 pub(crate) use batch::Batch;
+#[cfg_attr(not(feature = "client"), allow(unused_imports))]
 pub(crate) use failure::{AttemptError, Cure, Failed, Failure};
+#[cfg_attr(not(feature = "client"), allow(unused_imports))]
 pub(crate) use round::{OnRefusal, Round, Step, Timeout};

@@ -410,6 +410,7 @@ pub(crate) trait StoreControl {
     /// Drops the store; later calls fail.
     fn close(&mut self);
     /// Drops the view that `close` has kept for readers. With `is_last`, they open the store again if they can.
+    #[cfg_attr(not(feature = "server"), allow(dead_code))]
     fn release(&mut self, is_last: Option<IsLast>);
 }
 
