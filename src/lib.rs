@@ -102,6 +102,8 @@
 #![cfg_attr(not(feature = "client"), doc = "[`client`]: #features")]
 // On docs.rs, which has a nightly compiler, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// A few small functions in every layer serve only the router. The builds that have it find the code that nothing uses.
+#![cfg_attr(not(feature = "router"), allow(dead_code))]
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::unwrap_used, clippy::print_stdout))]
 

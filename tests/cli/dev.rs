@@ -110,7 +110,10 @@ fn a_directory_of_release_0_2_is_continued_and_the_input_may_have_commands_of_op
     let _guard = ports_guard();
     let dir = tempfile::tempdir().expect("directory");
     let path = |name: &str| dir.path().join(name);
-    let commit = |offset: u64, rewind: bool| json!({ "CommitSourceOffset": { "source_id": "orders", "partition": 3, "offset": offset, "rewind": rewind } });
+    let commit = |offset: u64, rewind: bool| {
+        let fields = json!({ "source_id": "orders", "partition": 3, "offset": offset, "rewind": rewind });
+        json!({ "CommitSourceOffset": fields })
+    };
     // That release called each cluster `dev`, and wrote only the ports beside the secret and the certificates.
     let secret = Secret::generate().expect("a secret");
     secret.save(path("secret")).expect("saved");

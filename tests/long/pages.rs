@@ -90,6 +90,8 @@ fn build(dir: &Path) {
     assert_eq!(blocks(README, "rust")[1], blocks(EMBEDDING, "rust")[0]);
 
     let package = "[package]\nname = \"shop\"\nedition = \"2024\"\ndefault-run = \"shop\"\n";
+    // The page on calling the router asks for its feature.
+    let dependencies = dependencies.replace("[\"commands\"", "[\"router\", \"commands\"");
     let manifest = package.to_owned() + &dependencies.replace("../conveyor-raft", ROOT);
     fs::create_dir_all(dir.join("src/bin")).expect("a folder");
     for (name, text) in [
