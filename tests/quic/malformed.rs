@@ -338,8 +338,11 @@ fn every_malformed_field_of_a_request_is_refused() {
 /// The place of a wrong byte, its value, and the code.
 type Fault = (usize, u8, u64);
 
-/// Compressed frames and a batch, each with its class, the code if the hello has not announced LZ4, and its faults.
-fn extended_frames() -> [(u8, Vec<u8>, Option<u64>, &'static [Fault]); 3] {
+/// A class, a good frame, the code if the hello has not announced LZ4, and the frame's faults.
+type Extended = (u8, Vec<u8>, Option<u64>, &'static [Fault]);
+
+/// Compressed frames, and a batch.
+fn extended_frames() -> [Extended; 3] {
     let compressed = |number| {
         let kind = KINDS.iter().find(|row| row.kind == number).expect("listed");
         // A literal, a match of 14 bytes and five literals.
