@@ -63,10 +63,12 @@ class Node:
 
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel, self.types = channel, descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
+        self._lock = threading.Lock()  # Two threads would load the same file twice, which is an error.
 
     def method(self, service: str, name: str) -> Any:
         """Returns a method that takes its requests as dictionaries."""
-        method = self.types.FindServiceByName(f"conveyor.raft.v1.{service}").methods_by_name[name]
+        with self._lock:
+            method = self.types.FindServiceByName(f"conveyor.raft.v1.{service}").methods_by_name[name]
         request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
         kinds = ["stream" if streams else "unary" for streams in (method.client_streaming, method.server_streaming)]
         path, call = f"/conveyor.raft.v1.{service}/{name}", getattr(self.channel, "_".join(kinds))
@@ -77,7 +79,7 @@ class Node:
         for part in unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(status)):
             if part.field_number == 3:
                 packed = any_pb2.Any.FromString(part.data)
-                with contextlib.suppress(KeyError, grpc.RpcError):
+                with self._lock, contextlib.suppress(KeyError, grpc.RpcError):
                     described = self.types.FindMessageTypeByName(packed.TypeName())
                     return message_factory.GetMessageClass(described).FromString(packed.value)
         return None

@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 import grpc
-from conveyor_client import BatchError, Client, Node, Update
+from conveyor_client import WINDOW, BatchError, Client, Node, Update
 
 FOLDER, ADDRESSES, PIDS = Path(sys.argv[1]), sys.argv[2::2], [int(pid) for pid in sys.argv[3::2]]
 FILES = ("client-ca.pem", "clients/operator.key", "clients/operator.pem")
@@ -37,12 +37,21 @@ class ExampleClient(unittest.TestCase):
         self.assertEqual((state.written, state.is_whole), ({"/kill": 1}, True))
         updates: queue.Queue[Update] = queue.Queue()
 
+        killed, submit = threading.Event(), client._submit
+
+        def submit_last_after_kill(node: Node, commands: list[bytes], first_seq: int, batch: BatchError) -> None:
+            # The kill is meant to hit a window in flight. However late it is, the batch has not ended.
+            self.assertTrue(len(batch.responses) < total - 2 * WINDOW or killed.wait(TIMEOUT))
+            submit(node, commands, first_seq, batch)
+
+        client._submit = submit_last_after_kill
+
         def follow() -> None:
             for update in watch:
                 updates.put(update)
-                # The batch is then in the second of its six windows, unless this thread is late.
                 if update.written["/kill"] == 300:
                     os.kill(PIDS[leader - 1], signal.SIGKILL)
+                    killed.set()
                 if update.written["/kill"] == total:
                     return
 
