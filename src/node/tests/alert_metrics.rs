@@ -134,13 +134,11 @@ fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|name| figures.gauge(name, leader));
     for count in [3, 2] {
-        let written = |drivers: &Drivers| drivers.node(leader).driver.log().counters().entry_bytes;
-        let before = written(&drivers);
         (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = true);
         (0..count).for_each(|_| drop(drivers.propose(leader, "a")));
         assert!(drivers.run(SECOND / 5, |_| gauges() != [0.0; 2]));
-        let bytes = written(&drivers) - before;
-        assert_eq!(gauges(), [f64::from(count), bytes as f64]);
+        // The budget counts a frame of 40 bytes for each command, also if they share one.
+        assert_eq!(gauges(), [count, 40 * count].map(f64::from));
         (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
         drivers.run(SECOND, |_| false);
         assert_eq!(gauges(), [0.0; 2]);

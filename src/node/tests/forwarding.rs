@@ -108,8 +108,8 @@ fn sessions_work_through_a_follower() {
         }
     };
 
-    let far = SessionRefusal::TooFarAhead { floor: 1, window: 256 };
-    assert_eq!(refused(&mut drivers, at(257, 1)), far);
+    let far = SessionRefusal::TooFarAhead { floor: 1, window: 16_384 };
+    assert_eq!(refused(&mut drivers, at(16_385, 1)), far);
     let mut answer = drivers.ask_in(follower, Some(at(5, 5)), "five");
     assert_eq!(drivers.settle(&mut answer), Ok(2));
     let stale = SessionRefusal::Stale { floor: 5 };

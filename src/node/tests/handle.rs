@@ -52,9 +52,13 @@ fn bind(certs: &certs::GeneratedCerts, node: NodeId) -> RaftTransport {
 }
 
 fn undriven_over(transport: &RaftTransport) -> RaftNode {
-    let me = ReplicaId::new(2, Incarnation([2; 16]));
     let mut options = NodeOptions::default();
     options.budgets.queued = 2;
+    undriven_with(transport, options)
+}
+
+fn undriven_with(transport: &RaftTransport, options: NodeOptions) -> RaftNode {
+    let me = ReplicaId::new(2, Incarnation([2; 16]));
     let parts = ContextParts { transport: Some(transport.observer()), ..ContextParts::default() };
     let context = simulated_context(me, ReplicaState::new(Router::new()), Default::default(), options, parts);
     RaftNode::from_parts(Arc::new(context), mpsc::channel().0).into_typed()

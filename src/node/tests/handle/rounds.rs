@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{NOOP, follow, take, undriven};
+use super::{NOOP, bind, certs, follow, take, undriven_with};
 use crate::error::ProposeError;
 use crate::node::RaftNode;
 use crate::node::apply::apply_time::Work;
@@ -33,8 +33,9 @@ async fn answer(node: &RaftNode, runs: &mut Vec<usize>, widest: &mut u64) -> ! {
 
 #[tokio::test]
 async fn a_batch_goes_in_whole_runs_and_exceeds_the_first_window_only_as_far_as_the_node_allows() {
+    let certs = certs::generate("test", &[2], &[]).expect("certificates");
     for (is_open, expected) in [(false, 256..=256), (true, 257..=1000)] {
-        let node = undriven();
+        let node = undriven_with(&bind(&certs, 2), Default::default());
         follow(&node, Some(2));
         let window = &node.context().batch_window;
         window.set_open(is_open);
