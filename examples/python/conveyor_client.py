@@ -22,7 +22,7 @@ ATTEMPT_S = 10  # A node gives each command 5 s.
 PASSING = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED, Code.UNKNOWN, Code.CANCELLED}
 OPTIONS = [
     ("grpc.keepalive_time_ms", 5000),  # Pings reveal a silent node to a watch.
-    ("grpc.keepalive_timeout_ms", 5000),
+    ("grpc.http2.ping_timeout_ms", 5000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.max_receive_message_length", -1),  # The changes of one entry are never split.
