@@ -102,11 +102,16 @@ impl Past {
             let are_many =
                 bases.len() > MAX_STATES || bases.len() > FEW_STATES && are_large && self.bytes_for(&bases) > limit;
             let inner = (1..bases.len().saturating_sub(1)).rev().filter(|nth| are_many && bases[*nth].bytes > 0);
-            match inner.min_by_key(|nth| bases[nth + 1].last.index - bases[nth - 1].last.index) {
+            match inner.min_by_key(|nth| self.gap(bases[nth - 1].last.index, bases[nth + 1].last.index)) {
                 Some(nth) => bases.remove(nth),
                 None => return bases,
             };
         }
+    }
+
+    /// The segments that begin between two entries, and the entries. Segments count first, as entries vary in size.
+    fn gap(&self, from: LogIndex, to: LogIndex) -> (usize, u64) {
+        (self.lineage.segments.iter().filter(|segment| (from..to).contains(&segment.after)).count(), to - from)
     }
 }
 

@@ -59,6 +59,19 @@ fn many_small_snapshots_are_thinned_but_the_oldest_stays() {
 }
 
 #[test]
+fn a_few_large_entries_keep_their_snapshots_beside_many_small_ones() {
+    let link = |after: u64| Link { name: after.to_string(), after, is_history: false };
+    let segments = [0, 1, 2, 3].map(link).into();
+    let lineage = Lineage { owner: Default::default(), segments, written: Vec::new() };
+    let indexes = (1..=4).chain((1..=MAX_STATES as u64).map(|nth| nth * 1000));
+    let bases = indexes.map(|index| Base { last: LogId::new(1, index), time_us: 0, bytes: 1 });
+    let past = Past { bases: bases.collect(), lineage, sizes: BTreeMap::new() };
+
+    let kept = Vec::from_iter(past.within(MIB).iter().map(|base| base.last.index));
+    assert_eq!(kept[..4], [1, 2, 3, 4]);
+}
+
+#[test]
 fn the_limit_follows_the_volume_and_its_free_space() {
     // The setting, the volume, its free space, what the node needs, and the limit beside 100 that are held, in MiB.
     for (setting, size, free, keep_free, limit) in [
