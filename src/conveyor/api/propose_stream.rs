@@ -7,7 +7,7 @@ use tonic::Status;
 use super::audit;
 use super::propose::{CommandError, allow, in_session};
 use super::propose_codec::{Item, write_outcome, write_result};
-use crate::grpc::Role;
+use crate::grpc::Caller;
 use crate::grpc::deadline;
 use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
@@ -20,7 +20,7 @@ use crate::proto::ProposeOutcome;
 /// One stream of the router's commands.
 pub(super) struct ProposalStream {
     node: RaftNode,
-    role: Role,
+    caller: Caller,
     origin: Origin,
     proposals: Proposals<Call>,
 }
@@ -32,14 +32,14 @@ struct Call {
 }
 
 impl ProposalStream {
-    pub(super) fn new(node: RaftNode, role: Role, origin: Origin, proposer: Proposer) -> Self {
-        Self { proposals: Proposals::new(node.untyped(), proposer), node, role, origin }
+    pub(super) fn new(node: RaftNode, caller: Caller, origin: Origin, proposer: Proposer) -> Self {
+        Self { proposals: Proposals::new(node.untyped(), proposer), node, caller, origin }
     }
 
     async fn submit(&mut self, item: Item<'_>) -> Result<(), CommandError> {
         let session = in_session(item.session)?;
         let command = item.command?;
-        allow(self.role, command.needs_operator(), || command.audit(&self.origin))?;
+        allow(self.caller.role(), command.needs_operator(), || command.audit(&self.origin))?;
         command.check_names(&self.node).await?;
         let call = Call { id: item.id, audit: command.audit(&self.origin) };
         let proposal = Proposal {
@@ -86,6 +86,10 @@ impl Calls for ProposalStream {
 
     fn in_flight(&self) -> InFlight {
         self.proposals.in_flight()
+    }
+
+    fn caller(&self) -> Option<&Caller> {
+        Some(&self.caller)
     }
 }
 

@@ -29,7 +29,6 @@ use super::propose::{self, CommandError, MAX_BATCH, answer, awaits_local_apply, 
 use super::propose_stream::ProposalStream;
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
-use crate::grpc::Role;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::intake::BACKLOG_TIME;
@@ -39,11 +38,13 @@ use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::server::lifetime::until_ending;
 use crate::grpc::server::overload::Overload;
+use crate::grpc::server::overload::names::NameWindow;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
+use crate::grpc::{Caller, Role};
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 
@@ -141,10 +142,10 @@ impl RouterService {
 
     /// Handles a call of `ProposeStream`.
     pub(crate) fn proposals(&self, request: Request<Streaming<Bytes>>) -> Result<Response<OutcomeMessages>, Status> {
-        let role = self.roles.require(&request, Role::Writer)?;
+        let caller = self.roles.caller(&request, Role::Writer)?;
         sessions::check_founding(&self.node, request.metadata())?;
         let proposer = Deadline::of(&request).proposer();
-        let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request), proposer);
+        let commands = ProposalStream::new(self.node.clone(), caller, Origin::of(&request), proposer);
         self.streams.open(commands, until_ending(request))
     }
 
@@ -157,7 +158,7 @@ impl RouterService {
     /// Proposes commands in order, none after one that was not appended, and waits for all outcomes.
     async fn propose_all(
         &self,
-        role: Role,
+        caller: &Caller,
         origin: &Origin,
         request: ProposeBatchRequest,
         deadline: Deadline,
@@ -167,12 +168,21 @@ impl RouterService {
         let mut outcomes = vec![ProposeOutcome::default(); count];
         let mut proposals = Proposals::new(self.node.untyped(), deadline.proposer());
         let mut window = self.streams.window.join();
+        let mut of_name = self.streams.name_of(caller).map(NameWindow::new);
         let mut items = (0..count as u32).zip(request.commands);
 
         while items.len() + proposals.in_flight().count > 0 {
-            let room = window.reserve(proposals.in_flight().count, items.len());
+            let in_flight = proposals.in_flight().count;
+            let mut room = items.len();
+            if let Some(of_name) = &mut of_name {
+                of_name.hold(in_flight, 0);
+                room = room.min(of_name.room(self.node.context().batch_window.quick_commands()));
+                of_name.hold(in_flight + room, 0);
+            }
+            let room = window.reserve(in_flight, room);
+
             for (item, message) in items.by_ref().take(room) {
-                match command(&self.node, role, origin, Some(message)).await {
+                match command(&self.node, caller.role(), origin, Some(message)).await {
                     Ok(command) => {
                         let session = first.map(|first| first.after(item.into()));
                         let proposal = Proposal {
@@ -256,7 +266,7 @@ impl Router for RouterService {
         &self,
         request: Request<ProposeBatchRequest>,
     ) -> Result<Response<ProposeBatchResponse>, Status> {
-        let role = self.roles.require(&request, Role::Writer)?;
+        let caller = self.roles.caller(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
@@ -270,7 +280,7 @@ impl Router for RouterService {
             return Err(invalid("commands", why));
         }
 
-        let outcomes = self.propose_all(role, &origin, request, deadline).await.map_err(CommandError::status)?;
+        let outcomes = self.propose_all(&caller, &origin, request, deadline).await.map_err(CommandError::status)?;
         Ok(Response::new(ProposeBatchResponse { outcomes }))
     }
 

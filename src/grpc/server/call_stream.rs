@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use super::caller::Caller;
 use super::encoded::AHEAD;
 use super::overload::command_window::CommandWindow;
-use super::overload::names::NameWindow;
+use super::overload::names::{Name, NameWindow};
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
@@ -196,6 +196,10 @@ impl CallStreams {
         is_closing.then(|| stopping(self.node.leader()))
     }
 
+    pub(crate) fn name_of(&self, caller: &Caller) -> Option<Arc<Name>> {
+        self.overload.names.of(&caller.authentication, caller.role)
+    }
+
     /// Serves a stream.
     pub(crate) fn open<C: Calls>(
         &self,
@@ -208,7 +212,7 @@ impl CallStreams {
 
         let (send, receive) = mpsc::channel(AHEAD);
         let mut starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
-        let name = calls.caller().and_then(|caller| self.overload.names.of(&caller.authentication, caller.role));
+        let name = calls.caller().and_then(|caller| self.name_of(caller));
         starter.of_name =
             name.clone().filter(|_| C::ARE_COMMANDS).map(|name| (NameWindow::new(name), self.node.clone()));
         starter.flow.name = name;
