@@ -194,10 +194,17 @@ impl History for HistoryFolder {
             return Vec::new();
         }
 
-        // A history that cannot be read goes as a whole, since nothing else would bound it.
         let mut files = files_in(&self.dir);
-        let limit = self.limit(files.values().sum(), room, keep_free);
+        let bytes = files.values().sum();
+        let limit = self.limit(bytes, room, keep_free);
         let chosen = (self.max_bytes > 0).then(|| self.choose(limit)).transpose();
+        // A history that cannot be read goes as a whole, but not before its limit, since the error may pass.
+        if let (Err(why), true) = (&chosen, bytes <= limit) {
+            tracing::warn!(%why, "the history cannot be read");
+            *held = Some(bytes);
+            return Vec::new();
+        }
+
         let chosen = chosen.inspect_err(|why| tracing::warn!(%why, "no history is kept")).ok().flatten();
         let (kept, written, oldest) = match chosen {
             Some((past, bases)) => (past.files_for(&bases), past.lineage.written, bases.first().copied()),

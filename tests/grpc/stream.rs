@@ -303,7 +303,7 @@ async fn a_command_repeated_in_a_session_is_applied_once() {
         numbered(2, at(session, 4, 2), pipeline(10)),
         numbered(3, at(session, 4, 2), pipeline(10)),
         numbered(4, at(session, 1, 0), pipeline(7)),
-        numbered(5, at(session, 300, 2), pipeline(11)),
+        numbered(5, at(session, 20_000, 2), pipeline(11)),
     ];
     caller.send(items).await;
     let (outcomes, end) = caller.finish().await;

@@ -88,3 +88,17 @@ fn the_limit_follows_the_volume_and_its_free_space() {
         assert_eq!(folder.limit(100 * MIB, Some(room), keep_free * MIB), limit * MIB, "{free} of {size}");
     }
 }
+
+#[test]
+fn a_history_that_cannot_be_read_goes_only_once_it_exceeds_its_limit() {
+    // Without a log beside it, each reading fails.
+    let dir = tempfile::tempdir().expect("a folder");
+    let history = HistoryFolder::new(dir.path(), 150);
+    let surplus = [1, 2].map(|index| {
+        let name = name_of(LogId::new(1, index));
+        fs::write(dir.path().join(&name), [0; 100]).expect("written");
+        assert!(history.take(&name));
+        history.surplus(None, 0).len()
+    });
+    assert_eq!(surplus, [0, 2]);
+}

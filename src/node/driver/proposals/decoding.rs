@@ -38,19 +38,22 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 struct Job {
     payload: Bytes,
     count: usize,
-    /// Those of the next commands that the driver has not taken yet.
-    verdicts: Mutex<Vec<Verdict>>,
+    /// Those of the next commands that the driver has not taken yet. The first needs no allocation.
+    verdicts: Mutex<(Option<Verdict>, Vec<Verdict>)>,
 }
 
 impl Job {
     /// Decodes the commands while a proposal waits for them, and calls `tell` after each part.
     fn run(self: Arc<Self>, check: impl Fn(&[u8]) -> Verdict, tell: impl Fn()) {
-        let mut part = Vec::new();
         let mut begun = Instant::now();
         for (nth, payload) in run::items(&self.payload, self.count).enumerate() {
-            part.push(check(payload));
+            let verdict = check(payload);
+            match &mut *lock(&self.verdicts) {
+                (first @ None, _) => *first = Some(verdict),
+                (_, further) => further.push(verdict),
+            }
+
             if nth + 1 == self.count || begun.elapsed() >= PART {
-                lock(&self.verdicts).append(&mut part);
                 tell();
                 begun = Instant::now();
                 if Arc::strong_count(&self) == 1 {
@@ -124,18 +127,20 @@ impl Decoding {
         next
     }
 
-    /// Takes the first commands if they are decoded, with the node that forwarded them and their verdicts.
-    fn pop_decoded(&mut self) -> Option<(PendingProposal, Option<ReplicaId>, Vec<Verdict>)> {
+    /// Takes the first commands if they are decoded, with the node that forwarded them. Fills in their `verdicts`.
+    fn pop_decoded(&mut self, verdicts: &mut Vec<Verdict>) -> Option<(PendingProposal, Option<ReplicaId>)> {
         let first = self.waiting.front_mut()?;
-        let verdicts = Some(std::mem::take(&mut *lock(&first.job.verdicts))).filter(|verdicts| !verdicts.is_empty())?;
+        let (next, further) = std::mem::take(&mut *lock(&first.job.verdicts));
+        verdicts.push(next?);
+        verdicts.extend(further);
         self.count -= verdicts.len();
         if verdicts.len() < first.proposal.count {
-            return Some((first.proposal.split_to(verdicts.len()), first.from, verdicts));
+            return Some((first.proposal.split_to(verdicts.len()), first.from));
         }
 
         let Waiting { proposal, from, job } = self.waiting.pop_front()?;
         self.bytes -= job.payload.len();
-        Some((proposal, from, verdicts))
+        Some((proposal, from))
     }
 }
 
@@ -146,9 +151,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Takes the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
     pub(in crate::node::driver) fn decode_proposals(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
-        while let Some((proposal, from, verdicts)) = self.proposals.decoding.pop_decoded() {
+        let mut verdicts = std::mem::take(&mut self.proposals.decoding.verdicts);
+        while let Some((proposal, from)) = self.proposals.decoding.pop_decoded(&mut verdicts) {
             self.accept(proposal, from, &verdicts);
+            verdicts.clear();
         }
+        self.proposals.decoding.verdicts = verdicts;
 
         let limit = self.log.max_entry_bytes();
         if proposals.iter().any(|own| own.payload.len() > limit) {
