@@ -66,7 +66,7 @@ async fn the_routers_state_before_a_harmful_command_becomes_a_new_cluster() {
     };
     let part = succeeded(&site, &format!("wal dump data-1 --from {0} --to {0}", time_of(harmful)));
     assert_eq!(Vec::from_iter(part.lines().filter(|line| line.contains(" command "))), [line]);
-    assert_eq!(part.matches(" batch ").count() - part.matches("intact batch ").count(), 1, "{part}");
+    assert_eq!(part.matches("  batch ").count(), 1, "{part}");
     let by_time = succeeded(&site, &format!("recover data-1 --until {} --dry-run --json", time_of(registered)));
     let by_time: Value = serde_json::from_str(&by_time).expect("JSON");
     assert_eq!(by_time["plan"]["kept"]["index"], registered);
