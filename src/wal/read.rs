@@ -40,7 +40,7 @@ pub(super) struct Piece {
 }
 
 impl Piece {
-    /// Takes the frames that end by `last` and fit into `max_bytes` off the front. The first may be longer if it `must`.
+    /// Takes the first frames that end by `last` and fit into `max_bytes`. One may be longer if it `must`.
     pub(super) fn split_from(frames: &mut Bytes, last: LogIndex, max_bytes: usize, must: bool) -> Option<Self> {
         let mut stored = 0;
         let mut bytes = 0;
