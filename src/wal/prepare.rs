@@ -20,7 +20,7 @@ use crate::os::is_fatal;
 
 /// Time until the next attempt after a shortage.
 const RETRY: Duration = Duration::from_millis(500);
-/// Time until the next attempt if the log is giving up memory for it.
+/// Time until the next attempt if the log is giving up memory for it, or has got a free file.
 const RETRY_SOON: Duration = Duration::from_millis(10);
 /// Files that are tried until one has pages that can be stored to.
 const FILES: usize = 3;
@@ -168,8 +168,10 @@ impl<M: Medium> LogStorage<M> {
                 self.disk_full = is_full(&error);
                 self.counters.disk_full += u64::from(self.disk_full);
                 if let Some(mut request) = request {
+                    // The history may just have given up a file.
+                    let has_new_file = self.disk_full && request.reuse.is_none() && !self.pool.is_empty();
                     request.reuse = request.reuse.or_else(|| self.pool.pop());
-                    self.submit_request(request, RETRY);
+                    self.submit_request(request, if has_new_file { RETRY_SOON } else { RETRY });
                 }
                 Ok(())
             }
