@@ -9,9 +9,10 @@ use tokio::sync::oneshot;
 
 use super::apply::snapshotter::SnapshotEvent;
 use super::proposal::forwarded::LeaderAnswer;
-use super::proposal::open_runs::{OpenRuns, Payload, PipelineCommand};
+use super::proposal::open_runs::{OpenRuns, PipelineCommand};
 use super::proposal::peer_reply::PeerAnswer;
 use super::proposal::pending::PendingProposal;
+use super::proposal::short_bytes::Payload;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::core::{Change, Versions};
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};

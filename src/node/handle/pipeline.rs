@@ -12,11 +12,12 @@ use crate::error::ProposeError;
 use crate::node::DefaultStateMachine;
 use crate::node::proposal::command_run::{CommandRun, RunReply, RunSink};
 use crate::node::proposal::envelope::InSession;
-use crate::node::proposal::open_runs::{Payload, PipelineCommand};
+use crate::node::proposal::open_runs::PipelineCommand;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::pipeline_reply::{self, IndexedOutcome, OutcomeReceiver, OutcomeSink};
 use crate::node::proposal::proposer::Proposer;
+use crate::node::proposal::short_bytes::Payload;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::open_runs::Payload;
+use super::short_bytes::Payload;
 use super::{UNANSWERED, trace};
 use crate::error::ProposeError;
 use crate::node::metrics::proposals::ProposalTimer;

@@ -1,6 +1,5 @@
 //! How runs form: a command of a pipeline joins the pipeline's last proposal while that waits in the inbox.
 
-use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use super::ordering::{OrderedStream, StreamPosition};
 use super::pending::{PendingProposal, Reply};
 use super::pipeline_reply::{OutcomeSink, PipelineReply};
 use super::proposer::Proposer;
+use super::short_bytes::Payload;
 use crate::node::metrics::proposals::ProposalTimer;
 use crate::types::run::{self, Packer};
 use crate::types::{EntryKind, Micros};
@@ -19,11 +19,6 @@ use crate::types::{EntryKind, Micros};
 const LOOK_BACK: usize = 8;
 /// How far a command's deadline may be from its run's. Timers and forwarded proposals count in milliseconds too.
 const DEADLINE_TOLERANCE: Micros = 1_000;
-
-/// An encoded command: [`Bytes`], or a [`Draft`](super::short_bytes::Draft).
-pub(crate) trait Payload: Deref<Target = [u8]> + Into<Bytes> + Default {}
-
-impl<P: Deref<Target = [u8]> + Into<Bytes> + Default> Payload for P {}
 
 /// A command of a pipeline that is not in the inbox yet. [`PendingProposal`] describes the fields.
 pub(crate) struct PipelineCommand<'a, P = Bytes> {

@@ -30,6 +30,11 @@ pub(crate) fn copy_if_short(bytes: &[u8]) -> Option<Bytes> {
     Some(copy)
 }
 
+/// An encoded command: [`Bytes`], or a [`Draft`].
+pub(crate) trait Payload: Deref<Target = [u8]> + Into<Bytes> + Default {}
+
+impl<P: Deref<Target = [u8]> + Into<Bytes> + Default> Payload for P {}
+
 /// An encoded command in a buffer that its thread reuses. One that joins a run is copied from here, and never becomes
 /// [`Bytes`].
 #[derive(Debug, Default)]
