@@ -22,6 +22,7 @@ use crate::node::driver::invariants::DriverObserver;
 use crate::node::driver::{ApplySink, Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Queues, Request};
 use crate::node::options::NodeOptions;
+use crate::node::start::launch::settings;
 use crate::node::start::one_thread::{identity, log_sink, simulated_context};
 use crate::node::start::restore::{Restored, restore_replica};
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
@@ -398,7 +399,7 @@ impl NodeParts {
             others.iter().map(|&node| PeerAddress { node, incarnation: None, address: format!("node-{node}") });
         let listed = listed.collect();
 
-        let settings = simulated(self.restored.settings(context));
+        let settings = simulated(settings(context, &self.restored));
         let core = self.restored.core(self.me, settings, founding, 1);
 
         Driver::new(Parts {

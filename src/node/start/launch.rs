@@ -10,11 +10,11 @@ use super::abstention;
 use super::foreign_files::warn_of_foreign_files;
 use super::founding::{check_start, raise_term};
 use super::lines::{log_opened, log_start};
-use super::restore::{Restored, mark_state_in_memory, restore_replica, seed};
+use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
 use super::volume::check_volume;
-use crate::config::{Cluster, ConfigError, RaftConfig};
-use crate::core::{BootstrapMembers, Configuration, RaftCore, Support};
+use crate::config::{Cluster, ConfigError, RaftConfig, limits};
+use crate::core::{BootstrapMembers, Configuration, FEATURES, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
 use crate::node::addresses::{Addresses, advertise_listed};
@@ -32,7 +32,7 @@ use crate::quic::{
     PeerCompression, RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads,
 };
 use crate::snapshot::{HistoryFolder, SnapshotFolder};
-use crate::types::{LogIndex, ReplicaId};
+use crate::types::{Incarnation, LogIndex, ReplicaId};
 use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
 
 /// A network, its listening address, and the observer of its statistics.
@@ -263,7 +263,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     let runtime = network.runtime().filter(|_| !context.options.separate_driver);
     let listed = cluster.listed();
     let founding = cluster.founding(&listed, &facts);
-    let core = restored.core(me, restored.settings(&context), founding, context.clock.now());
+    let core = restored.core(me, settings(&context, &restored), founding, context.clock.now());
     let replayed = replay_end(&core);
 
     let to_applier = jobs.clone();
@@ -328,6 +328,30 @@ fn close(context: &NodeContext) {
     context.inbox.request(Request::Shutdown);
     while !*context.stopped.borrow() {
         std::thread::sleep(REPLAY_POLL);
+    }
+}
+
+/// Differs for every node, so that their random timeouts do.
+fn seed(me: ReplicaId) -> u64 {
+    let Incarnation(bytes) = me.incarnation;
+    bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
+}
+
+/// The settings of the replica's core.
+pub(crate) fn settings(context: &NodeContext, restored: &Restored) -> Settings {
+    let options = &context.options;
+    Settings {
+        election_timeout_min: options.raft.election_timeout_min_ms * 1000,
+        election_timeout_max: options.raft.election_timeout_max_ms * 1000,
+        heartbeat_interval: options.raft.heartbeat_interval_ms * 1000,
+        max_inflight_bytes: limits::MAX_INFLIGHT,
+        max_inflight_appends: limits::MAX_INFLIGHT_APPENDS,
+        max_append_bytes: limits::MAX_APPEND,
+        lease_drift_ppm: options.lease_drift_ppm,
+        seed: seed(context.me),
+        features: (FEATURES.0, restored.knows_level),
+        digest_tag: context.machine.digest_tag,
+        hand_over_when_slow: options.hand_over_when_slow,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use super::launch::settings;
 use super::restore::restore_replica;
 use super::restore_error::ReplicaRestoreError;
 use crate::concurrency::lock;
@@ -105,7 +106,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         };
 
         let driver = Driver::new(Parts {
-            core: restored.core(me, restored.settings(&context), founding, now),
+            core: restored.core(me, settings(&context, &restored), founding, now),
             log,
             network,
             apply: {

@@ -4,14 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use super::restore_error::ReplicaRestoreError;
-use crate::config::limits;
-use crate::core::{
-    BootstrapMembers, Configuration, FEATURES, Input, RaftCore, Recovered, Settings, SnapshotInput, SnapshotMark,
-};
+use crate::core::{BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput, SnapshotMark};
 use crate::network::LocalFacts;
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::context::NodeContext;
 use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot};
@@ -33,7 +29,7 @@ pub(crate) struct Restored {
     /// The entry that the state reflects, and log time there.
     pub(crate) applied: (LogId, Micros),
     /// What this node supports, as in its hello.
-    knows_level: u32,
+    pub(super) knows_level: u32,
     /// Why this blank node takes part in no founding.
     pub(super) abstention: Option<String>,
 }
@@ -199,31 +195,7 @@ fn recovered<M: Medium>(
     })
 }
 
-/// Differs for every node, so that their random timeouts do.
-pub(super) fn seed(me: ReplicaId) -> u64 {
-    let Incarnation(bytes) = me.incarnation;
-    bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
-}
-
 impl Restored {
-    /// The settings of the replica's core.
-    pub(crate) fn settings(&self, context: &NodeContext) -> Settings {
-        let options = &context.options;
-        Settings {
-            election_timeout_min: options.raft.election_timeout_min_ms * 1000,
-            election_timeout_max: options.raft.election_timeout_max_ms * 1000,
-            heartbeat_interval: options.raft.heartbeat_interval_ms * 1000,
-            max_inflight_bytes: limits::MAX_INFLIGHT,
-            max_inflight_appends: limits::MAX_INFLIGHT_APPENDS,
-            max_append_bytes: limits::MAX_APPEND,
-            lease_drift_ppm: options.lease_drift_ppm,
-            seed: seed(context.me),
-            features: (FEATURES.0, self.knows_level),
-            digest_tag: context.machine.digest_tag,
-            hand_over_when_slow: options.hand_over_when_slow,
-        }
-    }
-
     /// The core of the replica, which has committed all that the log proves.
     pub(crate) fn core(&self, me: ReplicaId, settings: Settings, founding: BootstrapMembers, now: Micros) -> RaftCore {
         let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
