@@ -161,10 +161,11 @@ impl Nodes {
     /// clusters take turns, so that their pages have the same age in the cache.
     pub(crate) async fn warm_up_all(clusters: &[&Self]) {
         let begun = Instant::now();
-        let most = Duration::from_secs(6 * clusters.len() as u64);
+        let most = Duration::from_secs(20 * clusters.len() as u64);
         let proposer = |nodes: &&Self| nodes.proposer(nodes.leader(), Commands::of(16 << 10));
         let leaders: Vec<_> = clusters.iter().map(proposer).collect();
-        let is_filled = |leader: &Arc<Proposer>| leader.node.applied_index() >= 20_000;
+        // That is more than the log and the history hold by default.
+        let is_filled = |leader: &Arc<Proposer>| leader.node.applied_index() >= 52_000;
         while !leaders.iter().all(is_filled) && begun.elapsed() < most {
             for leader in &leaders {
                 crate::clients::run(leader, 256, [Duration::from_millis(250); 2]).await;
