@@ -59,6 +59,7 @@ pub(crate) struct ContextParts {
     pub(crate) began_empty: bool,
     pub(crate) is_unconfirmed: bool,
     pub(crate) may_found: bool,
+    pub(crate) joins: bool,
     pub(crate) sole_start: Option<(LogIndex, Micros)>,
 }
 
@@ -140,6 +141,8 @@ pub(crate) struct NodeContext {
     /// The last index of the log and the wall clock at the start, if the node was the sole voter then. Fixed.
     #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "backups ask for it"))]
     pub(super) sole_start: Option<(LogIndex, Micros)>,
+    /// The settings say that the node waits to be added to a cluster. Fixed.
+    pub(super) joins: bool,
     /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
     /// The start sets it, and the driver clears it.
     pub(super) may_found: watch::Sender<bool>,
@@ -231,6 +234,7 @@ impl NodeContext {
             confirmed: AtomicBool::new(!parts.is_unconfirmed),
             began_empty: parts.began_empty,
             sole_start: parts.sole_start,
+            joins: parts.joins,
             may_found: watch::Sender::new(parts.may_found),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),

@@ -118,7 +118,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             NetworkEvent::Up { peer, class, epoch, facts } => {
                 let stated = facts.facts;
-                if !stated.blank {
+                // A founder sends no new hello once it has its configuration.
+                if !stated.blank || self.context.joins {
                     self.membership.discovery.met_member(now, peer.node);
                 }
                 let hello = PeerHello {

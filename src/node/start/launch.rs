@@ -248,6 +248,7 @@ fn launch<M: Medium, N: RaftNetwork>(
         hub: attached.hub,
         began_empty,
         is_unconfirmed: !is_intact || !log.closed_cleanly() || began_empty,
+        joins: cluster.joins,
         may_found: began_empty && !cluster.joins && !facts.abstains,
         sole_start: is_sole_voter.then(|| (log.last().index, Now::read(&Clock::start()).wall)),
     };

@@ -12,7 +12,7 @@ use conveyor_raft::node::ReadConsistency::{Linearizable, Local};
 use conveyor_raft::node::{Change, ChangeOptions, WatchOptions};
 use conveyor_raft::proto::{Configuration, Member, MembershipResponse};
 use conveyor_raft::quic::ClientRole;
-use conveyor_raft::{RouterCommand, RouterStateMachine};
+use conveyor_raft::{RaftNode, RouterCommand, RouterStateMachine};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -376,7 +376,9 @@ async fn calls_sessions_and_watches_of_an_idle_client_outlive_every_node() {
             let mut waiting = leading.waiting_nodes().into_iter();
             waiting.find(|member| member.replica.node == successor.id())
         };
-        until("the new node waits", || waiting().is_some()).await;
+        // Node 4 has met the founders while they were blank, and has to learn of node 3 from them.
+        let is_seen = |member: &RaftNode| member.waiting_nodes().iter().any(|new| new.replica.node == successor.id());
+        until("the new node waits at each member", || nodes[..2].iter().all(is_seen)).await;
         settled(&leading).await;
         let new = waiting().expect("it waits");
         let changes = vec![Change::Replace { old, new }];

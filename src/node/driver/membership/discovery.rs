@@ -25,7 +25,7 @@ const QUERY_INTERVAL: Micros = 2_000_000;
 pub(in crate::node::driver) struct Discovery {
     /// How many of the listed peers are from the settings; the others were reported by members.
     configured: usize,
-    /// Peers whose hello said that they have a configuration.
+    /// Peers whose hello said that they have a configuration. A node that joins also counts blank ones.
     members: Vec<NodeId>,
     next_query: Option<Micros>,
 }
@@ -35,7 +35,7 @@ impl Discovery {
         Self { configured, members: Vec::new(), next_query: None }
     }
 
-    /// A connection to a node with a configuration is up.
+    /// A connection to such a peer is up.
     pub(in crate::node::driver) fn met_member(&mut self, now: Now, node: NodeId) {
         if !self.members.contains(&node) {
             self.members.push(node);
