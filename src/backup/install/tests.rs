@@ -7,7 +7,7 @@ use crate::node::recover::{NewCluster, SavedState};
 use crate::node::start::restore::IN_MEMORY_FILE;
 use crate::pki::certs::{self, GeneratedCerts};
 use crate::types::{ClusterId, LogId, ReplicaId};
-use crate::wal::LogOptions;
+use crate::wal::{HISTORY_DIR, LogOptions};
 use crate::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
 
 /// Files of a user, most of which begin like those of a log.
@@ -92,7 +92,10 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, u64> {
 fn link_files(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("made");
     for name in names_in(from).expect("listed") {
-        fs::hard_link(from.join(&name), to.join(&name)).expect("linked");
+        // A node has its empty folder of history only once it has run for a moment.
+        if name != HISTORY_DIR {
+            fs::hard_link(from.join(&name), to.join(&name)).expect("linked");
+        }
     }
 }
 
