@@ -341,7 +341,7 @@ impl Cluster {
     }
 }
 
-/// Fixed limits. Sizes form a chain: command < entry < frame body < in flight. See `docs/limits.md`.
+/// Fixed limits. Sizes form a chain: command < entry < frame body < in flight. See `docs/guide/limits.md`.
 pub mod limits {
     /// Proposals that a transport holds for one peer before it refuses those that do not wait for room. A node's own
     /// always wait.

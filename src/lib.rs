@@ -47,8 +47,8 @@
 //!
 //! # Where to go next
 //!
-//! The manual is in the folder `docs` of the crate's source. Begin with `docs/embedding.md`, or with
-//! `docs/from-openraft.md` if you know another Raft library.
+//! The manual is in the folder `docs` of the crate's source. Begin with `docs/guide/embedding.md`, or with
+//! `docs/guide/from-openraft.md` if you know another Raft library.
 //!
 //! | To | See |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! The wire format between peers: hello, frames and close codes. `docs/wire-format.md` has the layouts.
+//! The wire format between peers: hello, frames and close codes. `docs/internals/wire-format.md` has the layouts.
 //!
 //! Decoders never panic, and check lengths against the limits before they allocate.
 

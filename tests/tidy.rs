@@ -108,7 +108,7 @@ fn documents_name_what_exists() {
 #[test]
 fn the_page_on_stores_quotes_its_example() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let page = include_str!("../docs/stores.md");
+    let page = include_str!("../docs/guide/stores.md");
     let block = page.split("```").find_map(|part| part.strip_prefix("rust"));
     let example = words(include_str!("../examples/disk.rs"));
     assert!(example.contains(&words(block.expect("a block of Rust"))));
@@ -117,7 +117,7 @@ fn the_page_on_stores_quotes_its_example() {
 #[test]
 fn the_charts_are_drawn_from_their_tables() {
     let mut draw = Command::new("python3");
-    let Ok(output) = draw.args(["docs/benchmarks/draw", "--check"]).output() else {
+    let Ok(output) = draw.args(["docs/internals/benchmarks/draw", "--check"]).output() else {
         return skip("python3");
     };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -3,10 +3,10 @@
 //! `headline/service/{commands,queries,mixed}` are benchmarks of our side without TLS. `offsets/client/batch`
 //! gives a map batches from 32 callers, and `offsets/client/packed` each batch as one command.
 //!
-//! `cargo bench --bench service -- service` prints the table of `docs/benchmarks.md`. Each side runs with and without
-//! TLS for its clients. In each round, every side gets a new cluster, which is filled and then measured under each
-//! load. Commands go on until each of our nodes has taken three snapshots, and are also measured with a persistent map.
-//! The nodes are this program, started with the command `serve`.
+//! `cargo bench --bench service -- service` prints the table of `docs/internals/benchmarks.md`. Each side runs with and
+//! without TLS for its clients. In each round, every side gets a new cluster, which is filled and then measured under
+//! each load. Commands go on until each of our nodes has taken three snapshots, and are also measured with a persistent
+//! map. The nodes are this program, started with the command `serve`.
 //!
 //! The variables below start with `CONVEYOR_SERVICE_`. The first two also apply to the benchmarks.
 //!

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus on the metrics of docs/metrics.md. Durations suit the default election timeouts.
+# Alert rules for Prometheus on the metrics of docs/operations/metrics.md. Durations suit the default election timeouts.
 # The labels job, namespace and cluster tell clusters apart: give the targets of each cluster their own value of one.
 # `increase` misses what a series has counted before its first sample, as in a new pod. So the rules for events that may
 # happen only once also fire for a series that is new and above 0.
@@ -98,7 +98,7 @@ groups:
           summary: One in a hundred syncs of node {{ $labels.node }} takes longer than 100 ms.
           description: Every command waits for a sync. Check what else writes to the disk, and whether it has power-loss protection.
       - alert: ConveyorRaftDiskNearlyFull
-        # Room for snapshots and for the log between two of them: see docs/sizing.md.
+        # Room for snapshots and for the log between two of them: see docs/operations/sizing.md.
         expr: conveyor_raft_log_disk_free_bytes < 0.15 * conveyor_raft_log_disk_size_bytes
         for: 2m
         labels:

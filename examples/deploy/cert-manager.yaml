@@ -9,7 +9,7 @@
 #
 #   kubectl create configmap company-roots --from-file=ca.crt=roots.pem
 #
-# It can hold both the old and the new root while your CA is replaced (docs/certificates.md). The ca.crt of a Secret
+# It can hold both the old and the new root while your CA is replaced (docs/operations/certificates.md). The ca.crt of a Secret
 # changes at that Secret's own renewal, which would lock out the holders of the others.
 apiVersion: cert-manager.io/v1
 kind: Issuer

@@ -1,5 +1,6 @@
 //! Accounts that only their owner can read or charge, and an outbox of their events. `ledger dev` runs three nodes, and
-//! `ledger consume CLIENT_TOML FILE` copies the events to a file. `docs/callers.md` and `docs/outbox.md` explain both.
+//! `ledger consume CLIENT_TOML FILE` copies the events to a file. `docs/guide/callers.md` and `docs/guide/outbox.md`
+//! explain both.
 pub(crate) mod consumer;
 pub(crate) mod state;
 

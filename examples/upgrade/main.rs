@@ -1,4 +1,4 @@
-//! Rehearses the upgrade of a service, with a rollback. `docs/upgrading.md` explains it.
+//! Rehearses the upgrade of a service, with a rollback. `docs/guide/upgrading.md` explains it.
 pub(crate) mod v1;
 pub(crate) mod v2;
 

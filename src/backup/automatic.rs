@@ -164,7 +164,8 @@ impl Series {
             tracing::warn!(
                 dir = %store.dir().display(),
                 "the backup {} has commands that this node's log lacks, so the data directory is an old copy or has \
-                 lost entries. {outcome}. To get those commands back, restore the newest such backup (docs/backups.md)",
+                 lost entries. {outcome}. To get those commands back, restore the newest such backup \
+                 (docs/operations/backups.md)",
                 backup.id
             );
         }

@@ -34,9 +34,9 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Propose commands to a cluster.
 ///
-/// Commands are JSON, given as arguments or in a file; docs/shell.md has the forms for bytes, large integers and other
-/// keys than strings. They are proposed in order and in a session: a command whose outcome was lost is sent again until
-/// the outcome is known, and applied exactly once. The outcome of each command is printed.
+/// Commands are JSON, given as arguments or in a file; docs/guide/shell.md has the forms for bytes, large integers and
+/// other keys than strings. They are proposed in order and in a session: a command whose outcome was lost is sent again
+/// until the outcome is known, and applied exactly once. The outcome of each command is printed.
 ///
 /// It stops at the first line that is invalid, not allowed or of unknown outcome, and applies nothing behind that
 /// line. A rejection by the state machine stops nothing. At Ctrl-C or SIGTERM it says how far it has come.

@@ -16,8 +16,8 @@ use crate::server::failure::Failure;
 /// Ask the service a query.
 ///
 /// The query and its answer are JSON, as serde would write their types. Bytes are written {"$bytes":"BASE64"}, and a
-/// map whose keys are not strings {"$map":[[KEY,VALUE]]}; docs/shell.md has all forms. With -o json, the answer comes
-/// with the index of the state that it reflects.
+/// map whose keys are not strings {"$map":[[KEY,VALUE]]}; docs/guide/shell.md has all forms. With -o json, the answer
+/// comes with the index of the state that it reflects.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         {program} query --endpoint unix:1.sock '\"colour\"'\n  \

@@ -1,4 +1,4 @@
-//! Exports metrics of peers and connections through the `metrics` facade. See `docs/metrics.md`.
+//! Exports metrics of peers and connections through the `metrics` facade. See `docs/operations/metrics.md`.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn every_figure_of_the_transport_is_documented() {
-        let text = include_str!("../../docs/metrics.md");
+        let text = include_str!("../../docs/operations/metrics.md");
         for name in NAMES {
             assert!(text.contains(&format!("`{name}`")), "{name}");
         }

@@ -70,7 +70,7 @@ impl Flaw {
         match self {
             Self::Issuer => {
                 "this node and the peer have different secrets or cluster names. Correct the node that all others \
-                 refuse. To change the secret, first add the new one on all nodes (docs/certificates.md)"
+                 refuse. To change the secret, first add the new one on all nodes (docs/operations/certificates.md)"
             }
             Self::Dates => "a certificate is not valid by the other node's clock. Compare the clocks of both nodes",
             Self::Other => {

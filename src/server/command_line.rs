@@ -15,7 +15,9 @@ use crate::state_machine::StateMachine;
 
 /// Run a node of this service, or work on its files.
 #[derive(Parser)]
-#[command(after_help = "For commands that this program lacks, such as `certs` and `members`, see docs/operations.md.")]
+#[command(
+    after_help = "For commands that this program lacks, such as `certs` and `members`, see docs/operations/running.md."
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -1,6 +1,6 @@
 //! Runs a node as `conveyor-raft serve` does, for Conveyor's router or for your own state machine.
 //!
-//! Your program, the *host*, gets the same settings file and variables (`docs/configuration.md`),
+//! Your program, the *host*, gets the same settings file and variables (`docs/operations/configuration.md`),
 //! identity in Kubernetes, TLS, reload of certificates, probes, metrics, automatic backups and graceful
 //! stop. This is a whole service:
 //!

@@ -200,7 +200,7 @@ pub trait StateMachine: Send + 'static {
     /// then call `apply` again for earlier commands.
     ///
     /// Do not wait here for a task that reads the state. That read waits for this command unless the node has kept a
-    /// view, which it does only while the copies for it are cheap. `docs/state-machines.md` has the rules.
+    /// view, which it does only while the copies for it are cheap. `docs/guide/state-machines.md` has the rules.
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) -> Self::Response;
 
     /// Returns the current state for readers, who may keep it as long as they like.

@@ -34,7 +34,7 @@ pub enum Item<'a> {
 
 /// The valid slot of META with the higher number.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct MetaItem {
     pub node: u64,
     pub cluster: String,
@@ -59,7 +59,7 @@ pub struct MetaItem {
 
 /// What HINT records as durable.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct HintItem {
     pub durable: String,
     pub commit: LogIndex,
@@ -68,7 +68,7 @@ pub struct HintItem {
 
 /// A segment file and its header.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct SegmentItem {
     pub file: String,
     pub size: u64,
@@ -80,7 +80,7 @@ pub struct SegmentItem {
 
 /// The header of a segment.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct HeaderItem {
     pub segment: u64,
     pub reset: bool,
@@ -96,7 +96,7 @@ pub struct HeaderItem {
 
 /// A whole batch.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct BatchItem {
     pub offset: u32,
     pub batch: u64,
@@ -113,7 +113,7 @@ pub struct BatchItem {
 
 /// An entry.
 #[derive(Debug, Serialize)]
-#[allow(missing_docs, reason = "see docs/wal-format.md")]
+#[allow(missing_docs, reason = "see docs/internals/wal-format.md")]
 pub struct EntryItem<'a> {
     pub index: LogIndex,
     pub term: u64,

@@ -18,7 +18,7 @@
 //! * A torn tail that was never acknowledged is dropped. Damage to durable data is reported with its
 //!   evidence, and nothing is truncated.
 //!
-//! `docs/wal-format.md` describes the files.
+//! `docs/internals/wal-format.md` describes the files.
 //!
 //! # Where things are
 //! * Writing: `log` is an open log. `write` and `tail` append to it, `flush` and `write_back` make that durable, and

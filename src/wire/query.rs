@@ -1,4 +1,4 @@
-//! The first bytes of each query to a peer. `docs/wire-format.md` has what follows them, and the replies.
+//! The first bytes of each query to a peer. `docs/internals/wire-format.md` has what follows them, and the replies.
 //!
 //! A query travels like a forwarded system entry. Its first byte is 0, which that of no entry is.
 

@@ -504,7 +504,7 @@ fn one_command_starts_three_processes_and_stops_them() {
 
 #[test]
 fn the_unit_can_write_where_the_manual_puts_backups() {
-    let manual = file("../../docs/operations.md");
+    let manual = file("../../docs/operations/running.md");
     let (_, section) = manual.split_once("[backup]\n").expect("the section");
     let dir = Path::new(section.split('"').nth(1).expect("a directory"));
     let unit = file("conveyor-raft.service");

@@ -1,7 +1,7 @@
 //! Runs the scripts `tests/core/*.txt`, each a conversation with the protocol's core as text.
 //!
 //! `CONVEYOR_REWRITE=1 cargo test --test core` rewrites the results in them, to be reviewed as a diff.
-//! `docs/testing.md` has an example, [`command`] lists the commands.
+//! `docs/internals/testing.md` has an example, [`command`] lists the commands.
 //!
 //! | notation | meaning |
 //! |---|---|
@@ -145,12 +145,12 @@ fn a_difference_names_the_line_and_shows_both() {
 
 #[test]
 fn the_example_in_the_documentation_is_current() {
-    let path = folder().join("../../docs/testing.md");
+    let path = folder().join("../../docs/internals/testing.md");
     let text = std::fs::read_to_string(path).expect("the documentation");
     let mut blocks = text.split("```text\n").skip(1);
     let example = blocks.find(|block| block.starts_with("cluster"));
     let example = example.expect("an example");
     let example = example.split("```").next().unwrap_or_default();
-    let ran = run("docs/testing.md", example).expect("it runs");
+    let ran = run("docs/internals/testing.md", example).expect("it runs");
     assert_eq!(ran.differences, [""; 0]);
 }

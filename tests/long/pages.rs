@@ -15,17 +15,18 @@ use crate::common::processes::{stderr, stdout};
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../../README.md");
-const EMBEDDING: &str = include_str!("../../docs/embedding.md");
-const OPERATIONS: &str = include_str!("../../docs/embedded-operations.md");
-const CLIENT: &str = concat!(include_str!("../../docs/client.md"), include_str!("../../docs/conveyor/client.md"),);
+const EMBEDDING: &str = include_str!("../../docs/guide/embedding.md");
+const OPERATIONS: &str = include_str!("../../docs/operations/embedded-operations.md");
+const CLIENT: &str =
+    concat!(include_str!("../../docs/guide/client.md"), include_str!("../../docs/conveyor/client.md"),);
 /// The pages whose Rust blocks continue the README's state machine.
 const PAGES: [&str; 6] = [
     EMBEDDING,
     OPERATIONS,
-    include_str!("../../docs/commands.md"),
-    include_str!("../../docs/watches.md"),
-    include_str!("../../docs/timers.md"),
-    include_str!("../../docs/testing-a-service.md"),
+    include_str!("../../docs/guide/commands.md"),
+    include_str!("../../docs/guide/watches.md"),
+    include_str!("../../docs/guide/timers.md"),
+    include_str!("../../docs/guide/testing-a-service.md"),
 ];
 /// The comments with which a block names its place in the program, and the lines that it then follows.
 const PLACES: [(&str, &str); 2] = [

@@ -1,4 +1,5 @@
-//! Commands through real proxies with the configurations of `docs/proxies.md`, while nodes and the proxy come and go.
+//! Commands through real proxies with the configurations of `docs/operations/proxies.md`, while nodes and the proxy
+//! come and go.
 //!
 //! Each command creates a record of its own. If it is applied twice, its response shows that the record was there.
 
@@ -27,7 +28,7 @@ use crate::common::wait::eventually;
 use crate::common::{self, has_program, needs, ports};
 use crate::hosts::{example, service::Map};
 
-const PAGE: &str = include_str!("../../docs/proxies.md");
+const PAGE: &str = include_str!("../../docs/operations/proxies.md");
 const BATCH: u64 = 8;
 /// More calls than either proxy takes at a time.
 const BURST: u64 = 300;

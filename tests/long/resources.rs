@@ -168,7 +168,7 @@ fn taken(dir: &Path) -> u64 {
     sizes.sum()
 }
 
-/// The sum of docs/sizing.md, with small figures in place of the defaults.
+/// The sum of docs/operations/sizing.md, with small figures in place of the defaults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_use_of_a_node_stays_within_its_sizing() {
     let _guard = common::real_time_guard();

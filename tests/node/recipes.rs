@@ -23,9 +23,9 @@ include!("recipes/quoted.rs");
 #[test]
 fn the_quoted_blocks_are_those_of_the_manual() {
     let pages = concat!(
-        include_str!("../../docs/commands.md"),
-        include_str!("../../docs/embedded-operations.md"),
-        include_str!("../../docs/timers.md"),
+        include_str!("../../docs/guide/commands.md"),
+        include_str!("../../docs/operations/embedded-operations.md"),
+        include_str!("../../docs/guide/timers.md"),
     );
     for paragraph in include_str!("recipes/quoted.rs").split("\n\n").skip(1) {
         assert!(pages.contains(paragraph), "{paragraph}");

@@ -1,4 +1,4 @@
-//! A service changes its types as `docs/upgrading.md` says.
+//! A service changes its types as `docs/guide/upgrading.md` says.
 
 mod forms;
 mod releases;

@@ -162,7 +162,7 @@ async fn the_example_leaves_data_that_a_new_field_without_a_default_cannot_be_re
 fn the_example_runs_and_is_that_of_its_page() {
     example::main().expect("it runs");
     let code = include_str!("../../examples/upgrade/v2.rs");
-    let page = include_str!("../../docs/upgrading.md");
+    let page = include_str!("../../docs/guide/upgrading.md");
     let blocks: Vec<_> = page.split("```").filter_map(|part| part.strip_prefix("rust\n")).collect();
     assert_eq!(blocks.len(), 1);
     for block in blocks {

@@ -1,4 +1,4 @@
-//! The drill for a damaged log in `docs/recovery.md`.
+//! The drill for a damaged log in `docs/operations/recovery.md`.
 
 use std::path::Path;
 use std::process::Output;

@@ -1,4 +1,4 @@
-//! `backup restore` and `recover` with a node's settings, as `docs/backups.md` leads through them.
+//! `backup restore` and `recover` with a node's settings, as `docs/operations/backups.md` leads through them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,7 @@ use crate::common;
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, certs_init, stderr, stdout};
 use crate::common::wait::retry;
 
-const PAGE: &str = include_str!("../../docs/backups.md");
+const PAGE: &str = include_str!("../../docs/operations/backups.md");
 const UNIT: &str = include_str!("../../examples/deploy/conveyor-raft.service");
 const STATE_DIRECTORY: &str = "/var/lib/conveyor-raft";
 const SETTINGS: &str = "/etc/conveyor-raft/node.toml";
@@ -287,10 +287,10 @@ fn the_page_keeps_what_only_the_newest_copy_of_the_volumes_has() {
 fn the_manual_names_only_directories_that_the_unit_can_use() {
     assert!(UNIT.contains("\nStateDirectory=conveyor-raft\n") && UNIT.contains(&format!("--config {SETTINGS}\n")));
     let old = format!("{STATE_DIRECTORY}/data");
-    for text in [UNIT, include_str!("../../docs/operations.md")] {
+    for text in [UNIT, include_str!("../../docs/operations/running.md")] {
         assert!(text.contains(&format!("data_dir = \"{old}\"")));
     }
-    assert!(include_str!("../../docs/recovery.md").contains(&format!("recover {old} --dry-run")));
+    assert!(include_str!("../../docs/operations/recovery.md").contains(&format!("recover {old} --dry-run")));
 
     let changes: toml::Table = typed("Restoring a backup", "toml").join("\n").parse().expect("TOML");
     let new = Path::new(changes["node"]["data_dir"].as_str().expect("a path"));

@@ -1,4 +1,4 @@
-//! A rolling upgrade as in `docs/operations.md`, under load. `CONVEYOR_ROLL_FROM` names the program to upgrade
+//! A rolling upgrade as in `docs/operations/running.md`, under load. `CONVEYOR_ROLL_FROM` names the program to upgrade
 //! from, and to roll back to; by default it is the same one.
 
 use std::time::{Duration, Instant};

@@ -182,7 +182,7 @@ async fn one_response_has_the_status_of_every_member() {
 }
 
 /// With round trips of 400 ms a leader is elected with the default timeouts, and with the longer ones that
-/// docs/operations.md suggests.
+/// docs/operations/running.md suggests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
     let _guard = common::waiting_guard();

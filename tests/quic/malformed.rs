@@ -65,7 +65,7 @@ const VOTE: &[(usize, Rule)] = &[(16, Free), (8, Free), (8, Index), (8, Term), (
 const VOTED: &[(usize, Rule)] = &[(16, Free), (8, Free), (1, UpTo(1)), (1, UpTo(5)), (1, UpTo(3)), (5, Zero)];
 const YES_OR_NO: &[(usize, Rule)] = &[(16, Free), (1, UpTo(1)), (7, Zero)];
 
-/// As `docs/wire-format.md` draws them.
+/// As `docs/internals/wire-format.md` draws them.
 const KINDS: &[Kind] = &[
     kind(0x10, 1, false, &[(8, Epoch), (8, Free), (8, Index), (8, Term), (8, Index), (8, Free), (4, Count), (4, Zero)]),
     kind(

@@ -1,4 +1,4 @@
-//! `recover --until`, as `docs/recovery.md` leads through it.
+//! `recover --until`, as `docs/operations/recovery.md` leads through it.
 
 use std::fs;
 use std::process::{Command, Output};

@@ -1,4 +1,4 @@
-//! Metrics of a node, through the `metrics` facade. `docs/metrics.md` describes them.
+//! Metrics of a node, through the `metrics` facade. `docs/operations/metrics.md` describes them.
 
 pub(crate) mod buckets;
 pub(crate) mod leases;

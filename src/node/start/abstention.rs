@@ -115,8 +115,8 @@ impl Backups {
             "this node founds no cluster, because its data directory is empty and {dir} has the backup {name} of this \
              cluster. If the data directory is only missing, mount it and restart. If the cluster still runs, add or \
              replace this node there. Otherwise restore the backup under a new cluster name (`backup \
-             restore`, docs/backups.md). To begin anew with an empty state, move this cluster's backups out of {dir} \
-             and restart"
+             restore`, docs/operations/backups.md). To begin anew with an empty state, move this cluster's backups \
+             out of {dir} and restart"
         )
     }
 

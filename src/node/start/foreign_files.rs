@@ -16,7 +16,7 @@ pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
             place = %dir.display(),
             file,
             "this node begins an empty log beside files that are no part of it, and does not read them; if they are \
-             the data of another Raft library, see docs/from-openraft.md for how to bring that along"
+             the data of another Raft library, see docs/guide/from-openraft.md for how to bring that along"
         );
     }
 }

@@ -267,7 +267,7 @@ fn a_dead_member_stays_stalled_without_writes() {
 
 #[test]
 fn every_metric_is_documented() {
-    let text = include_str!("../../../docs/metrics.md");
+    let text = include_str!("../../../docs/operations/metrics.md");
     let more = [&READS_NAME, &LEASES_NAME, &TRANSFERS_NAME]
         .into_iter()
         .chain(&PROPOSE_NAMES)

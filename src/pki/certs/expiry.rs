@@ -143,12 +143,13 @@ impl ExpiryMonitor {
             if near == ExpiryLevel::Expired && cert.ends_with("company-ca") {
                 tracing::warn!(
                     cert,
-                    "CA certificate expired: nodes still trust it, but other programs may not (docs/certificates.md)"
+                    "CA certificate expired: nodes still trust it, but other programs may not \
+                     (docs/operations/certificates.md)"
                 );
             } else if near == ExpiryLevel::Expired {
                 tracing::error!(
                     cert,
-                    "certificate expired: new connections fail; issue another (docs/certificates.md)"
+                    "certificate expired: new connections fail; issue another (docs/operations/certificates.md)"
                 );
             } else {
                 let days = left / DAY;
@@ -156,7 +157,7 @@ impl ExpiryMonitor {
                     cert,
                     days,
                     seconds = (days == 0).then_some(left),
-                    "certificate expires soon: issue another (docs/certificates.md)"
+                    "certificate expires soon: issue another (docs/operations/certificates.md)"
                 );
             }
         }

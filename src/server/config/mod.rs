@@ -45,7 +45,7 @@ cert = \"certs/node-1/peer.pem\"\n  key = \"certs/node-1/peer.key\"\n\n  \
 client_ca = \"certs/client-ca.pem\"\n  crl = \"certs/client-ca.crl\"\n  \
 cert = \"certs/node-1/edge.pem\"\n  key = \"certs/node-1/edge.key\"\n\n\
     With a secret from `certs secret`, two keys of [peers] replace the eight files: cluster and secret_file.\n\
-    Paths in the file are relative to it. All keys: docs/configuration.md")]
+    Paths in the file are relative to it. All keys: docs/operations/configuration.md")]
 pub(crate) struct ServeArgs {
     /// Settings file (TOML)
     #[arg(short, long, value_name = "FILE", env = FILE_VARIABLE)]

@@ -216,7 +216,7 @@ format = "json"
 #[test]
 fn every_key_can_be_given_by_its_variable_and_is_in_the_documents() {
     let all: Table = ALL.parse().expect("TOML");
-    let documented = include_str!("../../../docs/configuration.md");
+    let documented = include_str!("../../../docs/operations/configuration.md");
     let sections = known("CONVEYOR_RAFT__NOWHERE__AT_ALL");
     assert_eq!(sections.len(), all.len(), "{sections:?}");
 

@@ -45,7 +45,7 @@ pub(crate) struct FileArgs {
         {program} backup restore nightly-1.snapshot \\\n    \
         --data-dir /var/lib/shop/data-2 --certs new-certs --node 1 \\\n    \
         --address 10.0.0.1:50052 --client-endpoint https://10.0.0.1:50051\n\
-        All steps: docs/backups.md")]
+        All steps: docs/operations/backups.md")]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     file: FileArgs,

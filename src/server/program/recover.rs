@@ -33,7 +33,7 @@ use crate::types::LogId;
         {program} recover /var/lib/shop/data --config node.toml\n  \
         {program} recover /var/lib/shop/data \\\n    \
         --into /var/lib/shop/data-2 --certs new-certs\n\
-        All steps: docs/recovery.md")]
+        All steps: docs/operations/recovery.md")]
 pub(crate) struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it
     dir: PathBuf,

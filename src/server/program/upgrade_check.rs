@@ -20,7 +20,7 @@ use crate::types::LogId;
 ///
 /// The exit code is 0 only if this program can use the data, and 3 if the files could not be read consistently.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  {program} upgrade check /var/lib/shop/data\nAll steps: docs/upgrading.md")]
+#[command(after_help = "Example:\n  {program} upgrade check /var/lib/shop/data\nAll steps: docs/guide/upgrading.md")]
 pub(crate) struct CheckArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,

@@ -1,4 +1,4 @@
-//! Guarantees of the log, as listed in `docs/wal-format.md`, that no other test is named after.
+//! Guarantees of the log, as listed in `docs/internals/wal-format.md`, that no other test is named after.
 
 use super::harness::*;
 use crate::wal::memory::Stepper;

@@ -23,7 +23,7 @@ fn keys(table: &Table) -> Vec<String> {
 #[test]
 fn the_table_is_that_of_the_manual() {
     let (_, block) = include_str!("table.rs").split_once("\n\n").expect("a comment");
-    assert!(include_str!("../../../docs/from-openraft.md").contains(block));
+    assert!(include_str!("../../../docs/guide/from-openraft.md").contains(block));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Five releases of a service, which follows all recipes of `docs/upgrading.md` side by side.
+//! Five releases of a service, which follows all recipes of `docs/guide/upgrading.md` side by side.
 //!
 //! Every form is at once a part of the state, of a command, of a response, of a query, of its answer and of a watched
 //! value. So the recipes need one type of node for each release, and not for each of their steps.

@@ -1,5 +1,5 @@
 //! Clusters of conveyor-raft beside those of other libraries. `benches/peers/run` lists the parts. Each prints the
-//! figures of a page in `docs/benchmarks`.
+//! figures of a page in `docs/internals/benchmarks`.
 
 #[path = "../../../links/cases.rs"]
 mod cases;

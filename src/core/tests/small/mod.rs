@@ -1,4 +1,4 @@
-//! Every interleaving of small worlds around the real core. `docs/testing.md` says how to run them;
+//! Every interleaving of small worlds around the real core. `docs/internals/testing.md` says how to run them;
 //! `CONVEYOR_SMALL_STATES=n` is the number of states at which the larger worlds are cut off.
 //!
 //! The model may do more than reality, never less, as far as the invariants see:
