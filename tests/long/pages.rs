@@ -16,13 +16,14 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../../README.md");
 const EMBEDDING: &str = include_str!("../../docs/guide/embedding.md");
-const OPERATIONS: &str = include_str!("../../docs/operations/embedded-operations.md");
+const BACKUPS: &str = include_str!("../../docs/operations/backups.md");
 const CLIENT: &str =
     concat!(include_str!("../../docs/guide/client.md"), include_str!("../../docs/conveyor/client.md"),);
 /// The pages whose Rust blocks continue the README's state machine.
-const PAGES: [&str; 6] = [
+const PAGES: [&str; 7] = [
     EMBEDDING,
-    OPERATIONS,
+    include_str!("../../docs/operations/members.md"),
+    BACKUPS,
     include_str!("../../docs/guide/commands.md"),
     include_str!("../../docs/guide/watches.md"),
     include_str!("../../docs/guide/timers.md"),
@@ -170,7 +171,11 @@ fn printed_under<'a>(printed: &'a str, heading: &str) -> &'a str {
 
 /// The blocks of a language in one section of the tutorial.
 fn section(heading: &str, language: &str) -> Vec<&'static str> {
-    let (_, rest) = EMBEDDING.split_once(&format!("\n## {heading}\n")).expect("the heading");
+    section_of(EMBEDDING, heading, language)
+}
+
+fn section_of(page: &'static str, heading: &str, language: &str) -> Vec<&'static str> {
+    let (_, rest) = page.split_once(&format!("\n## {heading}\n")).expect("the heading");
     blocks(rest.split("\n## ").next().expect("a section"), language)
 }
 
@@ -231,7 +236,7 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     let called = cargo(dir, &["test", "--bin", "shop", "client_page"]);
     assert!(called.contains("ok. 1 passed"), "{called}");
 
-    let operations = blocks(OPERATIONS, "sh");
+    let operations = section_of(BACKUPS, "Trying a restore", "sh");
     type_blocks(terminal, &operations[..1]);
     assert_shows(&type_blocks(terminal, &operations[1..2]), "\"white\"");
     type_blocks(terminal, &operations[2..]);

@@ -24,7 +24,7 @@ include!("recipes/quoted.rs");
 fn the_quoted_blocks_are_those_of_the_manual() {
     let pages = concat!(
         include_str!("../../docs/guide/commands.md"),
-        include_str!("../../docs/operations/embedded-operations.md"),
+        include_str!("../../docs/operations/members.md"),
         include_str!("../../docs/guide/timers.md"),
     );
     for paragraph in include_str!("recipes/quoted.rs").split("\n\n").skip(1) {

@@ -160,10 +160,10 @@ async fn every_metric_of_a_process_is_documented() {
 
     assert_all_have_help(&figures);
     let told = names(&figures);
-    let documented = names(&text("docs/operations/metrics.md"));
+    let documented = names(&(text("docs/operations/metrics.md") + &text("docs/conveyor/operating.md")));
     assert!(told.len() > 30, "{told:?}");
     let unknown: Vec<_> = told.difference(&documented).collect();
-    assert!(unknown.is_empty(), "not in docs/operations/metrics.md: {unknown:?}");
+    assert!(unknown.is_empty(), "not in the manual: {unknown:?}");
     // A single node has no peers, and here neither backups nor pipelines.
     let of_others = |name: &str| {
         ["transport_", "backup_", "peer_", "stage_waiting"].iter().any(|part| name[PREFIX.len()..].starts_with(part))

@@ -267,7 +267,10 @@ fn a_dead_member_stays_stalled_without_writes() {
 
 #[test]
 fn every_metric_is_documented() {
-    let text = include_str!("../../../docs/operations/metrics.md");
+    let text = concat!(
+        include_str!("../../../docs/operations/metrics.md"),
+        include_str!("../../../docs/conveyor/operating.md")
+    );
     let more = [&READS_NAME, &LEASES_NAME, &TRANSFERS_NAME]
         .into_iter()
         .chain(&PROPOSE_NAMES)
