@@ -129,6 +129,19 @@ fn a_directory_of_release_0_2_is_continued_and_the_input_may_have_commands_of_op
 }
 
 #[test]
+fn a_directory_whose_path_is_too_long_for_a_socket_takes_commands_of_operators() {
+    let _guard = ports_guard();
+    let parent = tempfile::tempdir().expect("directory");
+    let dir = parent.path().join("long".repeat(30));
+    let input = r#"{"CommitSourceOffset":{"source_id":"orders","partition":3,"offset":9}}
+        {"CommitSourceOffset":{"source_id":"orders","partition":3,"offset":2,"rewind":true}}"#;
+
+    let (report, said, code) = dev(Some(&dir), &["--nodes=1"], input);
+    assert_eq!((code, report["applied"].as_u64()), (Some(0), Some(2)), "{said}");
+    assert!(dir.join("node-1").exists(), "the data has gone with the link");
+}
+
+#[test]
 fn a_second_run_in_the_same_directory_keeps_its_state() {
     let _guard = ports_guard();
     let dir = tempfile::tempdir().expect("directory");

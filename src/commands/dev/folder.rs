@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
 
 use super::ports::free_ports;
 use crate::grpc::{EdgeFiles, EdgeIdentity};
@@ -28,10 +29,13 @@ const SECRET: &str = "secret";
 const DEFAULT_NODES: u64 = 3;
 /// The longest path of a directory in which the sockets of its nodes fit into the address of a unix socket.
 const MAX_PATH_FOR_SOCKETS: usize = 80;
+const LINK: &str = "link";
 
 pub(super) struct Folder {
     /// The path is absolute, since it is printed in commands for other shells.
     path: PathBuf,
+    /// Holds a link to the directory, if its own path is too long for the sockets in it.
+    linked_from: Option<TempDir>,
     nodes: u64,
     /// New settings have no TLS for clients.
     is_plain: bool,
@@ -71,8 +75,14 @@ impl Folder {
     pub(super) fn open(dir: &Path, program: &str, nodes: Option<u64>, is_plain: bool) -> Result<Self, Failure> {
         let path = std::path::absolute(dir).context(format!("cannot use {dir:?}"))?;
         let mark_file = path.join(MARK);
-        let mut folder =
-            Self { path: path.clone(), nodes: nodes.unwrap_or(DEFAULT_NODES), is_plain, new_ports: Vec::new() };
+        let is_too_long = is_plain && path.as_os_str().len() > MAX_PATH_FOR_SOCKETS;
+        let mut folder = Self {
+            path: path.clone(),
+            linked_from: is_too_long.then(|| link_to(&path)).transpose()?,
+            nodes: nodes.unwrap_or(DEFAULT_NODES),
+            is_plain,
+            new_ports: Vec::new(),
+        };
         if !mark_file.exists() {
             if is_plain && path.join(OLD_MARK).exists() {
                 folder.adopt()?;
@@ -165,10 +175,9 @@ impl Folder {
             format!("ca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\ncrl = {crl:?}")
         };
         // Without TLS, only the clients of a socket can be operators.
-        let security = match (self.is_plain, self.path.as_os_str().len() <= MAX_PATH_FOR_SOCKETS) {
-            (true, true) => format!("plaintext = \"loopback\"\noperator_socket = \"node-{id}.sock\"\n"),
-            (true, false) => "plaintext = \"loopback\"\n".to_owned(),
-            (false, _) => String::new(),
+        let security = match self.is_plain {
+            true => format!("plaintext = \"loopback\"\noperator_socket = \"node-{id}.sock\"\n"),
+            false => String::new(),
         };
 
         format!(
@@ -197,6 +206,11 @@ impl Folder {
 
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The path by which the nodes are started and their sockets are reached. It may last only as long as `self`.
+    pub(super) fn short_path(&self) -> PathBuf {
+        self.linked_from.as_ref().map_or_else(|| self.path.clone(), |dir| dir.path().join(LINK))
     }
 
     pub(super) fn ids(&self) -> RangeInclusive<u64> {
@@ -244,7 +258,7 @@ impl Folder {
     /// Where a node takes operators, if it takes any.
     pub(super) fn operator_endpoint(&self, node: u64) -> Result<String, Failure> {
         match self.setting(node, "edge", "operator_socket")? {
-            Some(socket) => Ok(format!("unix:{}", self.path.join(socket).display())),
+            Some(socket) => Ok(format!("unix:{}", self.short_path().join(socket).display())),
             None => self.endpoint(node),
         }
     }
@@ -254,7 +268,7 @@ impl Folder {
         let lacking = || Failure::new(format!("{} lacks [edge] listen", settings(&self.path, node).display()));
         let listen = self.setting(node, "edge", "listen")?.ok_or_else(lacking)?;
         if let Some(socket) = listen.strip_prefix("unix:") {
-            return Ok(format!("unix:{}", self.path.join(socket).display()));
+            return Ok(format!("unix:{}", self.short_path().join(socket).display()));
         }
         let is_plain = self.setting(node, "edge", "plaintext")?.is_some_and(|plaintext| plaintext == "loopback");
         let scheme = if is_plain { "http" } else { "https" };
@@ -264,6 +278,14 @@ impl Folder {
             _ => format!("{scheme}://{listen}"),
         })
     }
+}
+
+/// Makes a temporary directory with a link to `path`. It lies in `/tmp`, since `TMPDIR` may be long too.
+fn link_to(path: &Path) -> Result<TempDir, Failure> {
+    let what = format!("{} is too long for sockets, and /tmp takes no link to it", path.display());
+    let dir = tempfile::Builder::new().permissions(Permissions::from_mode(MODE)).tempdir_in("/tmp").context(&what)?;
+    std::os::unix::fs::symlink(path, dir.path().join(LINK)).context(what)?;
+    Ok(dir)
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Failure> {

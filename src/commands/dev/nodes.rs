@@ -67,7 +67,7 @@ impl Nodes {
         let output = File::options().create(true).append(true).open(&log).context(log.display())?;
         let log_start = output.metadata()?.len();
 
-        program.args(["dev", "--dir"]).arg(folder.path()).args(["--node", &id.to_string()]);
+        program.args(["dev", "--dir"]).arg(folder.short_path()).args(["--node", &id.to_string()]);
         program.envs(filter.map(|filter| ("CONVEYOR_RAFT_LOG", filter)));
         program.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         // Ctrl-C must reach only `dev`, which would otherwise take the end of a node for a failure.

@@ -78,7 +78,7 @@ impl Report {
             status: format!("{shell} status --all {cluster}"),
             certificate,
             kill: nodes.iter().find(|node| node.id == leader).map(|node| format!("kill -9 {}", node.pid)),
-            restart: format!("{shell} dev --dir {} --node {leader}", quoted(folder.path())),
+            restart: format!("{shell} dev --dir {} --node {leader}", quoted(folder.short_path())),
         };
 
         let dir = folder.path().display().to_string();
