@@ -65,6 +65,11 @@ const STATE_DEPTH: usize = 1024;
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///
+/// A command must be nested less than 128 levels deep, and the state less than 1,024. Within `flatten`, `tag` or
+/// `untagged`, serde may copy a request at each level, so a client's request is refused if the depths of all its values
+/// add up to more than 131,072 plus 8 for each byte. A snapshot does not read back if, within these attributes, both a
+/// plain field and one whose `deserialize_with` reads null as `Some` hold `Some(None)`.
+///
 /// A snapshot is not restored if the state would ignore stored values, and a replay stops at a command with a renamed
 /// field. Both checks go by samples, and follow the first 32 levels of nesting. Within `flatten`, `tag` and `untagged`
 /// they can miss a field that only one of several variants has lost. A field that holds only zeros, `false`, empty
@@ -73,6 +78,9 @@ const STATE_DEPTH: usize = 1024;
 /// Below a field that is read through an `alias`, that holds for every gained field.
 /// A replay misses a rename if the new field has `skip_serializing_if`, or if the same struct has an obsolete field or
 /// still writes the old name.
+///
+/// A command also looks renamed if a newer version has added one field and left out another, or if an `untagged` enum
+/// takes one variant for another. Then run the release that has applied it, and take a snapshot on each node.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. A replica that

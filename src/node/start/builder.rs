@@ -109,6 +109,9 @@ impl NodeBuilder {
     ///
     /// The order of maps and sequences does not count. Turn it off if equal states serialise
     /// differently in another way. Only nodes whose programs have the same newest version are compared.
+    ///
+    /// Empty fields do not count either. So a field may become an `Option`, a newtype or a wider integer, and a struct
+    /// may gain a field that stays empty. Any other change of the stored form needs a new version.
     pub fn compare_fingerprints(mut self, wanted: bool) -> Self {
         self.options.skips_fingerprints = !wanted;
         self
@@ -151,11 +154,11 @@ impl NodeBuilder {
     /// Allows commands whose encoding has up to 16 MiB instead of 2 MiB. Off by default, since it takes about 52 MiB of
     /// memory. Other commands wait behind a large one, and those from timers keep the lower limit.
     ///
-    /// Large commands are invalid until all members have this option and the cluster has risen to feature level 4.
+    /// Large commands are invalid until all members have this option and the cluster has risen to feature level 6.
     /// **There is no way back:** from then on, a node without it can neither start nor join.
     ///
-    /// If a leader fails while it raises the level, its log may be the only one at level 4. Members that you then
-    /// restart without the option refuse that node. Give them the option again, or replace the node to stay at level 3.
+    /// If a leader fails while it raises the level, its log may be the only one at level 6. Members that you then
+    /// restart without the option refuse that node. Give them the option again, or replace the node to stay at level 5.
     ///
     /// The start fails if [`LogOptions::segment_bytes`] or [`Budgets::uncommitted_bytes`] cannot hold two such
     /// commands, if [`LogOptions::max_entry_bytes`] was changed and is too low for one, and for Conveyor's router.
