@@ -11,8 +11,9 @@ pub(crate) const VERSION: u16 = 1;
 pub(crate) const META_WITH_RUNS: u16 = 2;
 pub(crate) const META_FILE: &str = "META";
 pub(crate) const HINT_FILE: &str = "HINT";
-/// The folder of the history, within the directory of the log.
-pub(crate) const HISTORY_DIR: &str = "history";
+/// The folder of the history, within the directory of the log. A node deletes the segments and snapshots in it, so its
+/// name is none that a user would give to an archive of those.
+pub(crate) const HISTORY_DIR: &str = "recovery-history";
 pub(crate) const LOCK_FILE: &str = "LOCK";
 
 const META_MAGIC: [u8; 8] = *b"cnvrMETA";

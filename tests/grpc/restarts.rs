@@ -67,7 +67,7 @@ fn copy(from: &Path, to: &Path) {
     };
     let files: Vec<_> = loop {
         let entries = std::fs::read_dir(from).expect("a folder");
-        let entries = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.file_name() == "history"));
+        let entries = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.path().is_dir()));
         let files: io::Result<_> = entries.map(read).collect();
         match files {
             // The running log has renamed a free file to prepare its next segment.

@@ -17,6 +17,7 @@ use crate::common::clusters::{Places, patient, threaded, until};
 use crate::common::small_disk::SmallDisk;
 
 const MIB: u64 = 1 << 20;
+const HISTORY: &str = "recovery-history";
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Counts its commands.
@@ -64,7 +65,7 @@ fn files(dir: &Path, prefix: &str) -> BTreeMap<PathBuf, fs::Metadata> {
 }
 
 fn history_bytes(dir: &Path) -> u64 {
-    files(&dir.join("history"), "s").values().map(fs::Metadata::len).sum()
+    files(&dir.join(HISTORY), "s").values().map(fs::Metadata::len).sum()
 }
 
 fn digest_at(dir: &Path, index: u64) -> Result<u128, RecoverError> {
@@ -81,7 +82,7 @@ async fn a_recovery_reaches_back_as_far_as_the_status_says_within_the_limit() {
     let places = Places::new(1);
     let folder = tempfile::tempdir().expect("a folder");
     let dir = &folder.path().join("data");
-    let history = dir.join("history");
+    let history = dir.join(HISTORY);
 
     // The stop may come before the files have moved.
     let node = start(&places, dir, 28 * MIB).await;
@@ -147,13 +148,18 @@ async fn a_new_log_inherits_no_history() {
     }
     node.take_snapshot(PATIENCE).await.expect("taken");
     node.shutdown().await;
-    fs::rename(old.join("history"), new.join("history")).expect("moved");
+    fs::rename(old.join(HISTORY), new.join(HISTORY)).expect("moved");
     let survivor = Survivor::read_until(&new, InMemory::<Count>::default(), 30).expect("its own log has that entry");
     assert_eq!(survivor.plan().snapshot, None);
     drop(survivor);
 
+    let archive = new.join("history");
+    let (snapshot, _) = files(&new, "snap-").pop_first().expect("a snapshot");
+    fs::create_dir(&archive).expect("made");
+    fs::copy(&snapshot, archive.join(snapshot.file_name().expect("a name"))).expect("copied");
     let node = start(&places, &new, 28 * MIB).await;
     until("the other log's history goes", || history_bytes(&new) == 0).await;
+    assert_eq!(files(&archive, "snap-").len(), 1, "a user's archive stays");
     node.shutdown().await;
 }
 
@@ -182,6 +188,6 @@ async fn a_full_disk_takes_the_history_and_fails_no_command() {
     for _ in 0..3 {
         fill_segment(&node).await;
     }
-    until("the history is gone", || files(&dir.join("history"), "seg-").is_empty()).await;
+    until("the history is gone", || files(&dir.join(HISTORY), "seg-").is_empty()).await;
     node.shutdown().await;
 }
