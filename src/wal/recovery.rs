@@ -220,8 +220,11 @@ impl<F: Files> Recovery<'_, F> {
     fn sweep(&mut self, listing: &Listing, recovered: &Recovered, tail: &Tail) -> Result<(), OpenError> {
         let keep = |seq: u64| recovered.chain.iter().any(|live| live.seq == seq) || tail.seq == seq;
         let io = |name: &str| OpenError::io(format!("removing {name} in {}", self.files.place()));
-        // A stop between a compaction and its removals must leave no gap in the history.
-        for live in listing.live.iter().filter(|live| !keep(live.seq) && !self.files.retire(&live.name)) {
+        // A stop between a compaction and its removals must leave no gap in the history. A tail that was copied is no
+        // part of it, and each failed start would add one.
+        let before = recovered.chain.first().map_or(0, |first| first.header.prev_segment_seq.get());
+        let retire = |seq: u64, name: &str| seq <= before && self.files.retire(name);
+        for live in listing.live.iter().filter(|live| !keep(live.seq) && !retire(live.seq, &live.name)) {
             self.files.remove(&live.name).map_err(io(&live.name))?;
         }
 

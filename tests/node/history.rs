@@ -1,8 +1,10 @@
 //! The history of a node: how far back a recovery reaches, and what that costs on the disk.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
+use std::net::UdpSocket;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use conveyor_raft::node::recover::{RecoverError, Survivor};
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine};
+use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StartError};
 
 use crate::common;
 use crate::common::clusters::{Places, patient, threaded, until};
@@ -35,11 +37,14 @@ impl SerdeStateMachine for Count {
 
 type Node = RaftNode<InMemory<Count>>;
 
+fn log_options() -> LogOptions {
+    LogOptions { segment_bytes: 8 * MIB, allow_unsupported_fs: true, ..LogOptions::default() }
+}
+
 async fn start(places: &Places, dir: &Path, history_bytes: u64) -> Node {
-    let log = LogOptions { segment_bytes: 8 * MIB, allow_unsupported_fs: true, ..LogOptions::default() };
     let snapshots =
         SnapshotOptions { history_bytes, keep_tail_entries: 0, every_bytes: 16 * MIB, ..SnapshotOptions::default() };
-    let builder = threaded(patient(1)).log(log).snapshots(snapshots);
+    let builder = threaded(patient(1)).log(log_options()).snapshots(snapshots);
     let node = builder.start(InMemory::default(), places.cluster_in(dir.to_owned(), 1)).await;
     let node = common::rest::watched(node.expect("starts"));
     node.wait_until_leading().await.expect("it leads");
@@ -161,6 +166,24 @@ async fn a_new_log_inherits_no_history() {
     until("the other log's history goes", || history_bytes(&new) == 0).await;
     assert_eq!(files(&archive, "snap-").len(), 1, "a user's archive stays");
     node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_starts_add_nothing_to_the_history() {
+    let _guard = common::waiting_guard();
+    let places = Places::new(1);
+    let folder = tempfile::tempdir().expect("a folder");
+    let dir = &folder.path().join("data");
+    start(&places, dir, 28 * MIB).await.shutdown().await;
+
+    // Each leaves the log as a crash does, so the next one copies its tail.
+    let taken = UdpSocket::bind("127.0.0.1:0").expect("bound");
+    for _ in 0..3 {
+        let cluster = places.cluster_in(dir.clone(), 1).listen(taken.local_addr().expect("its address"));
+        let started = threaded(patient(1)).log(log_options()).start(InMemory::<Count>::default(), cluster).await;
+        assert_matches!(started.err(), Some(StartError::Transport(_)));
+    }
+    assert_eq!(history_bytes(dir), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
