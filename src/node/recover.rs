@@ -199,8 +199,7 @@ impl SurvivingDirectory {
         // Only a recovery that needs the history reads more than its headers, so damage there stops no other.
         let earlier = Earlier::find(dir, &live, until).filter(|_| !state.machine.info().on_disk);
         let chosen = earlier.as_ref().and_then(|earlier| earlier.chosen.as_ref());
-        let longer = chosen.map(|(base, files)| OfflineLog::read_after(&**files, base.last));
-        let longer = longer.transpose().map_err(unusable_history)?;
+        let longer = earlier.as_ref().map_or(Ok(None), Earlier::longer_log)?;
         let log = longer.as_ref().unwrap_or(&live);
 
         let place = files.place();
@@ -227,7 +226,8 @@ impl SurvivingDirectory {
         let newest = configuration_at(log, &head, end)?;
         let (index, newest) = newest.ok_or(RecoverError::Blank { directory: place })?;
 
-        let (oldest, covered) = earlier.as_ref().map_or((head.last.index, 0), |earlier| earlier.range);
+        let oldest = earlier.as_ref().map_or(head.last.index, |earlier| earlier.oldest);
+        let covered = earlier.as_ref().map_or(0, |earlier| earlier.newest.index);
         let range = (oldest.min(head.last.index).max(1), end);
         let until = match until {
             None => end,

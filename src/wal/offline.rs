@@ -248,8 +248,13 @@ impl<'a, F: Files> OfflineLog<'a, F> {
         recovered.add_pending(files)?;
 
         let segments = recovered.take_segments();
-        let contents = recovered.contents;
-        let last = max_by_key(meta.start(), contents.last(), |id| id.index);
+        let mut contents = recovered.contents;
+        let start = meta.start();
+        // A crash during the install of a snapshot leaves the entries that it replaces. Opening drops them too.
+        if contents.terms.term_at(start.index).is_some_and(|term| term != start.term) {
+            contents = LogContents { commit: contents.commit, ..LogContents::begin(start) };
+        }
+        let last = max_by_key(start, contents.last(), |id| id.index);
         meta.raise_term(last.term);
 
         let verified = Verified {
@@ -257,7 +262,7 @@ impl<'a, F: Files> OfflineLog<'a, F> {
             cluster: ClusterId(meta.cluster),
             incarnation: Incarnation(meta.log_id),
             hard_state: meta.hard_state(),
-            start: meta.start(),
+            start,
             last,
             commit: contents.commit.min(last.index),
             end,

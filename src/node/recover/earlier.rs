@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::error::RecoverError;
 use crate::snapshot::{Base, Past, SnapshotHead};
-use crate::types::{LogIndex, Micros};
+use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{DirReader, OfflineLog};
 
 /// A place in a log, as an operator names it.
@@ -30,8 +30,10 @@ impl LogPoint {
 
 /// What the history adds to a directory.
 pub(super) struct Earlier {
-    /// The last entries of its oldest state and of the newest snapshot.
-    pub(super) range: (LogIndex, LogIndex),
+    /// The last entry of its oldest state.
+    pub(super) oldest: LogIndex,
+    /// The last entry of the newest snapshot.
+    pub(super) newest: LogId,
     /// The state to replay from, with the files for that, if the newest snapshot is too late.
     pub(super) chosen: Option<(Base, Arc<DirReader>)>,
 }
@@ -41,8 +43,7 @@ impl Earlier {
     pub(super) fn find(dir: &Path, log: &OfflineLog<'_, DirReader>, until: Option<LogPoint>) -> Option<Self> {
         let past = Past::read(dir).ok()?;
         let (newest, older) = past.bases.split_last()?;
-        // Only a snapshot of the log's own entries proves that those before it were committed.
-        if log.term(newest.last.index) != Some(newest.last.term) {
+        if !leads_to(log, newest.last) {
             return None;
         }
 
@@ -54,8 +55,26 @@ impl Earlier {
             }
             None => None,
         };
-        Some(Self { range: (older.first()?.last.index, newest.last.index), chosen })
+        Some(Self { oldest: older.first()?.last.index, newest: newest.last, chosen })
     }
+
+    /// The log from the chosen state on, if there is one.
+    pub(super) fn longer_log(&self) -> Result<Option<OfflineLog<'_, DirReader>>, RecoverError> {
+        let Some((base, files)) = &self.chosen else {
+            return Ok(None);
+        };
+        let log = OfflineLog::read_after(&**files, base.last).map_err(unusable_history)?;
+        // The live log vouches for its own start, even if a crash has kept the entries that a snapshot replaces.
+        if !leads_to(&log, self.newest) {
+            return Err(unusable_history("a snapshot from the leader has replaced its entries"));
+        }
+        Ok(Some(log))
+    }
+}
+
+/// Only a snapshot of the log's own entries proves that those before it were committed.
+fn leads_to(log: &OfflineLog<'_, DirReader>, snapshot: LogId) -> bool {
+    log.term(snapshot.index) == Some(snapshot.term)
 }
 
 pub(super) fn unusable_history(why: impl Display) -> RecoverError {

@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, mpsc};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::new_cluster::start_above;
@@ -17,7 +17,8 @@ use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{
-    Append, DirReader, EventSink, Files, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry, Write, verify,
+    Append, DirReader, EventSink, Files, HISTORY_DIR, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent,
+    NewEntry, Write, verify,
 };
 use crate::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StateMachine};
 
@@ -304,15 +305,19 @@ async fn the_old_id_and_existing_directories_are_refused() {
     assert!(!place.path("other").exists() && !place.path("other.partial").exists());
 }
 
-/// A log with these entries of term 1, and a snapshot of a blank state at `snapshot`.
-fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
-    let (sender, events) = std::sync::mpsc::channel();
+const BY_HAND: LogIdentity = LogIdentity { cluster: ClusterId([1; 16]), node: 7 };
+
+fn open_log(dir: &Path) -> (LogStorage<MappedDir>, mpsc::Receiver<MediumEvent>) {
+    let (sender, events) = mpsc::channel();
     let sink: EventSink = Arc::new(move |event| _ = sender.send(event));
     let options = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let medium = MappedDir::open(dir, sink, &options).expect("a directory");
-    let identity = LogIdentity { cluster: ClusterId([1; 16]), node: 7 };
-    let mut log = LogStorage::open(medium, identity, options).expect("opens");
+    (LogStorage::open(medium, BY_HAND, options).expect("opens"), events)
+}
 
+/// A log with these entries of term 1, and a snapshot of a blank state at `snapshot`.
+fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
+    let (mut log, events) = open_log(dir);
     let founder = log.incarnation();
     log.write(Write {
         id: 1,
@@ -332,7 +337,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
 
     if let Some(last) = snapshot {
         let head = SnapshotHead {
-            cluster: identity.cluster,
+            cluster: BY_HAND.cluster,
             genesis: founder,
             last,
             digest: RouterStateMachine::new().digest(),
@@ -413,6 +418,30 @@ fn an_entry_that_cannot_be_applied_is_undone_and_a_later_skip_counts() {
     by_hand(&skipped, &entries, None);
     assert_eq!(until(&skipped, 3).expect("entry 3 is skipped").plan().skipped, [3]);
     assert!(until(&skipped, 2).expect("whole").plan().skipped.is_empty());
+}
+
+#[test]
+fn entries_that_a_snapshot_replaces_are_not_recovered_after_a_crash_in_its_install() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let dir = folder.path();
+    let mut entries = vec![entry(EntryKind::Configuration, members(&[]))];
+    entries.extend((0..3).map(|_| entry(EntryKind::Noop, Vec::new())));
+    let received = LogId::new(2, 3);
+    by_hand(dir, &entries, Some(received));
+    fs::create_dir(dir.join(HISTORY_DIR)).expect("made");
+
+    // The first sync writes the new start to META, and only the second would begin the new log.
+    let (mut log, events) = open_log(dir);
+    while log.install_snapshot(1, 0, received).is_err() {
+        log.handle(events.recv_timeout(Duration::from_secs(20)).expect("event")).expect("no failure");
+    }
+    log.pump();
+    drop(log);
+
+    let plan = survivor(dir).expect("whole").plan().clone();
+    assert_eq!((plan.log_start, plan.last), (received, received));
+    let said = until(dir, 2).expect_err("entry 1.2 may never have been committed").to_string();
+    assert!(said.contains("has replaced its entries"), "{said}");
 }
 
 #[test]
