@@ -9,17 +9,18 @@ use tonic::service::Routes;
 use tonic_reflection::server::Builder as Reflection;
 
 use super::api::long_lists::EncodeLongLists;
+use super::api::propose::Commands;
 use super::api::server::RouterWithCodec;
 use super::api::service::RouterService;
 use crate::backup::{BackupError, BackupStore};
 #[cfg(feature = "conveyor")]
 use crate::grpc::EdgeAddress;
-use crate::grpc::intake::Intake;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::hosted::FurtherMethods;
 use crate::grpc::services::backup::MakeReplica;
+use crate::grpc::services::handlers::Handlers;
 use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, Role};
 use crate::node::RaftNode;
 use crate::node::untyped::replica::any_replica;
@@ -51,11 +52,16 @@ impl EdgeBuilder {
     /// # Errors
     /// See [`EdgeError`]; the listeners are then closed.
     pub fn serve(self, node: RaftNode, listener: impl Into<EdgeListener>) -> Result<Edge, EdgeError> {
-        self.serve_router(node, listener.into())
+        self.serve_router(node, listener.into(), Handlers::of::<RouterStateMachine>())
     }
 
     /// This is not generic, so that the services are compiled once.
-    fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
+    pub(crate) fn serve_router(
+        mut self,
+        node: RaftNode,
+        listener: EdgeListener,
+        handlers: Handlers,
+    ) -> Result<Edge, EdgeError> {
         #[cfg(feature = "conveyor")]
         {
             self.further_services = conveyor_services(self.options.backup.is_some());
@@ -72,20 +78,14 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
 
-        let intake = Intake::new(node.clone());
-        let node = node.untyped();
-        let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
+        let mut prepared = self.prepare(&node.untyped(), listener, reflection, empty_router(), handlers)?;
+        let commands = Commands { node, machine: Arc::clone(&prepared.machine) };
         let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
-        self.add_conveyor(&intake, &mut prepared)?;
+        self.add_conveyor(commands.clone(), &mut prepared)?;
 
-        let router = Arc::new(RouterService::new(
-            intake,
-            prepared.roles.clone(),
-            limits,
-            prepared.edge.closing.subscribe(),
-            &prepared.overload,
-        ));
+        let closing = prepared.edge.closing.subscribe();
+        let router = Arc::new(RouterService::new(commands, limits, closing, &prepared.overload));
         prepared.direct.add(Role::Writer, PROPOSE.to_owned(), &router, |service, request| service.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message());
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
@@ -95,15 +95,15 @@ impl EdgeBuilder {
 
     /// Adds what Conveyor's own programs call.
     #[cfg(feature = "conveyor")]
-    fn add_conveyor(self, intake: &Arc<Intake<RouterStateMachine>>, to: &mut Prepared) -> Result<(), EdgeError> {
+    fn add_conveyor(self, commands: Commands, to: &mut Prepared) -> Result<(), EdgeError> {
         let limits = self.options.limits;
-        let services = super::Services::new(intake.node.clone())
+        let services = super::Services::new(commands.node.clone())
             .max_message_bytes(limits.max_message())
             .max_watches(limits.max_watches)
             .pod_ordinals(self.operator_pods)
             .overload(&to.overload);
 
-        let roles = to.roles.clone();
+        let roles = to.machine.roles.clone();
         let operator =
             move |request: tonic::Request<()>| roles.require_operator(&request, "BackupService").map(|_| request);
         if let Some(listener) = self.plaintext_backups {
@@ -120,10 +120,9 @@ impl EdgeBuilder {
             routes = services.add_backups(routes, backup, operator);
         }
         let closing = Some(to.edge.closing.subscribe());
-        let routes = services.add_fleet(routes, require(&to.roles, Role::Reader));
-        let intake = Arc::clone(intake);
-        let writer = require(&to.roles, Role::Writer);
-        to.routes = services.add_to((routes, &mut to.direct), intake, closing, writer);
+        let routes = services.add_fleet(routes, require(&to.machine.roles, Role::Reader));
+        let writer = require(&to.machine.roles, Role::Writer);
+        to.routes = services.add_to((routes, &mut to.direct), commands, closing, writer);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use crate::error::ProposeError;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
-use crate::node::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
+use crate::node::{AnyNode, DEFAULT_DEADLINE, ProposeOptions};
 use crate::state_machine::CommandError;
 use crate::types::{Limit, LogIndex};
 
@@ -112,20 +112,14 @@ pub(crate) struct Handling {
 }
 
 /// Proposes the commands of one edge's unary calls, in the order of their arrival.
-pub(crate) struct Intake<S> {
-    pub(crate) node: RaftNode<S>,
+pub(crate) struct Intake {
+    node: AnyNode,
     pub(crate) callers: Arc<Callers>,
     gathered: Mutex<Gathered>,
     /// Each call that could have been refused holds a clone for its [`deadline_class`] while it is in progress.
     in_progress: [Arc<()>; 5],
     /// The calls that could have been refused and have got their outcome.
     answered: Mutex<Recent>,
-}
-
-impl<S> std::fmt::Debug for Intake<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Intake").finish_non_exhaustive()
-    }
 }
 
 #[derive(Default)]
@@ -136,9 +130,9 @@ struct Gathered {
 }
 
 /// Queues what was gathered when it is dropped, also if the runtime ends first.
-struct Timer<S>(Arc<Intake<S>>);
+struct Timer(Arc<Intake>);
 
-impl<S> Drop for Timer<S> {
+impl Drop for Timer {
     fn drop(&mut self) {
         let mut gathered = lock(&self.0.gathered);
         gathered.has_timer = false;
@@ -146,8 +140,8 @@ impl<S> Drop for Timer<S> {
     }
 }
 
-impl<S: 'static> Intake<S> {
-    pub(crate) fn new(node: RaftNode<S>) -> Arc<Self> {
+impl Intake {
+    pub(crate) fn new(node: AnyNode) -> Arc<Self> {
         Arc::new(Self {
             node,
             callers: Arc::default(),
@@ -215,10 +209,11 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
+    use crate::node::proposal::envelope::encode;
     use crate::router::{RouterCommand, RouterStateMachine};
     use crate::testing::TestCluster;
 
-    type Shared = Arc<Intake<RouterStateMachine>>;
+    type Shared = Arc<Intake>;
     type Call<'a> = Pin<Box<dyn Future<Output = Result<(LogIndex, AnyResponse), ProposeError>> + 'a>>;
 
     fn within(deadline: Duration) -> ProposeOptions {
@@ -226,7 +221,7 @@ mod tests {
     }
 
     fn call(intake: &Shared, may_refuse: bool, deadline: Duration) -> Call<'_> {
-        let encoded = (0, intake.node.encode(None, &RouterCommand::Noop));
+        let encoded = (0, encode::<RouterStateMachine>(None, &RouterCommand::Noop));
         let handling = Handling { may_refuse, awaits_local_apply: false, proposer: Proposer::Call };
         Box::pin(intake.propose(encoded, within(deadline), handling))
     }
@@ -247,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn commands_wait_for_each_other_in_order_only_if_callers_are_many() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
-        let intake = Intake::new(cluster.leader().await);
+        let intake = Intake::new(cluster.leader().await.untyped());
         let (calls, waiting): (Vec<_>, Vec<_>) =
             [1, 31, 32, 32, 32, 32, 1000, 1000].map(|active| begin(&intake, active)).into_iter().unzip();
         assert_eq!(waiting, [0, 0, 1, 2, 3, 0, 1, 2]);
@@ -273,7 +268,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_full_backlog_refuses_a_command_and_never_a_heartbeat() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
-        let intake = Intake::new(cluster.leader().await);
+        let intake = Intake::new(cluster.leader().await.untyped());
         let is_refused = async |may_refuse, deadline| {
             let outcome = call(&intake, may_refuse, deadline).await;
             matches!(outcome, Err(ProposeError::Overloaded { limit: Limit::Calls, .. }))
@@ -296,7 +291,7 @@ mod tests {
     #[tokio::test]
     async fn calls_with_long_and_with_usual_deadlines_do_not_take_each_others_room() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
-        let intake = Intake::new(cluster.leader().await);
+        let intake = Intake::new(cluster.leader().await.untyped());
         let fill = |seconds| {
             let admit = || intake.admit(Instant::now(), within(Duration::from_secs(seconds)));
             std::iter::from_fn(admit).collect::<Vec<_>>()

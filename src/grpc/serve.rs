@@ -33,7 +33,6 @@ use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
 use super::identity::Role;
-use super::intake::{Callers, Intake};
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 use super::server::accept::{self, ConnectionLimit};
 use super::server::authorize::Roles;
@@ -185,8 +184,8 @@ impl Prepared {
         let metrics = CallMetrics::new(self.labels);
         let server = Arc::new(Server {
             limits: self.limits,
-            roles: self.roles.clone(),
-            callers: Arc::clone(&self.callers),
+            roles: self.machine.roles.clone(),
+            callers: Arc::clone(&self.machine.intake.callers),
             go_away: Arc::clone(&self.edge.go_away),
             overload: Arc::clone(&self.overload),
             is_for_operators: port.is_for_operators,
@@ -280,14 +279,14 @@ pub(crate) struct Prepared {
     ports: Vec<Port>,
     limits: EdgeLimits,
     labels: NodeLabels,
-    callers: Arc<Callers>,
     budget: Arc<RequestBudget>,
     kinds: RequestKinds,
     pub(crate) overload: Arc<Overload>,
     pub(crate) direct: DirectMethods,
     /// The services that every state machine has.
     pub(crate) routes: Routes,
-    pub(crate) roles: Roles,
+    /// Serves all commands and sessions, whichever service they come through.
+    pub(crate) machine: Arc<MachineService>,
     #[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "Conveyor's services use it"))]
     pub(crate) backup: Option<BackupServiceImpl<Untyped>>,
 }
@@ -478,11 +477,8 @@ impl EdgeBuilder {
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
 
-        let intake = Intake::new(node.clone());
-        let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty)?;
-        prepared.edge.session_ids.clone_from(&handlers.session_ids);
-        let roles = prepared.roles.clone();
-        let machine = Arc::new(MachineService::new(intake, roles, handlers));
+        let mut prepared = self.prepare(&node, listener, reflection, empty, handlers)?;
+        let machine = Arc::clone(&prepared.machine);
 
         let direct = &mut prepared.direct;
         direct.add(Role::Writer, PROPOSE.to_owned(), &machine, |service, request| service.propose(request));
@@ -501,14 +497,14 @@ impl EdgeBuilder {
         Ok(prepared.start())
     }
 
-    /// Opens what every edge has. Its connections count as `callers`.
+    /// Opens what every edge has.
     pub(crate) fn prepare(
         &mut self,
         node: &AnyNode,
-        callers: &Arc<Callers>,
         listener: EdgeListener,
         reflection: Reflection<'static>,
         empty: Arc<MakeReplica>,
+        handlers: Handlers,
     ) -> Result<Prepared, EdgeError> {
         let address = listener.address().map_err(EdgeError::Listener)?;
         let connections = Arc::<Connections>::default();
@@ -566,7 +562,6 @@ impl EdgeBuilder {
             ports,
             limits,
             labels: node.labels(),
-            callers: Arc::clone(callers),
             budget: RequestBudget::new(
                 self.request_budget_bytes,
                 limits.max_message(),
@@ -586,10 +581,10 @@ impl EdgeBuilder {
                 helpers,
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
-                session_ids: None,
+                session_ids: handlers.session_ids.clone(),
             },
             routes: routes.add_service(cluster).add_service(accepting!(health, limits.max_message())),
-            roles,
+            machine: MachineService::new(node.clone(), roles, handlers),
             backup,
         })
     }

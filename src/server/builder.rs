@@ -174,8 +174,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// the client gets `PERMISSION_DENIED` with that text. A panic refuses the command too. If you add several
     /// checks, all must pass.
     ///
-    /// `check` must not block. It does not see the commands that your own services and tasks propose. Conveyor's router
-    /// does not start with a check, because its services make commands that no client has sent.
+    /// `check` must not block. It does not see the commands that your own services and tasks propose. At Conveyor's
+    /// router it sees those that the control plane makes for a call too, such as a sidecar's heartbeat.
     ///
     /// With a check, a session serves only callers with the [name](Caller::name) of the one that opened it, unless it is
     /// from before feature level 5. For that, all nodes need the same secret: the cluster's, or that in

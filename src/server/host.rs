@@ -51,7 +51,7 @@ pub(crate) struct Application {
     pub(super) name: &'static str,
     /// Refuses the settings and the host's rules with which it does not work.
     pub(super) check: fn(&Config, &Handlers) -> Result<(), Failure>,
-    pub(super) serve: fn(EdgeBuilder, AnyNode, EdgeListener) -> Result<Edge, EdgeError>,
+    pub(super) serve: fn(EdgeBuilder, AnyNode, EdgeListener, Handlers) -> Result<Edge, EdgeError>,
     /// The sections whose records are counted when a backup is verified.
     pub(super) counted: &'static [&'static str],
     /// The records of a state and its estimated bytes, for the metrics.
@@ -130,14 +130,15 @@ impl Host {
         session_ids: Option<SessionIds>,
     ) -> Result<Edge, EdgeError> {
         let edge = self.services.iter().fold(edge, |edge, add| add(edge, node.clone()));
+        let mut handlers = self.handlers.clone();
+        handlers.session_ids = session_ids.map(Arc::new);
         if let Some(application) = &self.application {
-            return (application.serve)(edge, node.clone(), listener);
+            return (application.serve)(edge, node.clone(), listener, handlers);
         }
+
         let machines = Arc::clone(&self.machines);
         let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);
         let empty = Arc::new(move || machines.temporary(&parent, None));
-        let mut handlers = self.handlers.clone();
-        handlers.session_ids = session_ids.map(Arc::new);
         edge.serve_untyped(node.clone(), listener, empty, handlers)
     }
 }

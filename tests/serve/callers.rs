@@ -7,7 +7,6 @@ use conveyor_raft::Secret;
 use conveyor_raft::client::ClientError;
 use conveyor_raft::grpc::{Caller, Code, Role, connect};
 use conveyor_raft::proto::Certainty;
-use conveyor_raft::server::ServerBuilder;
 use tonic::{Request, Response};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
@@ -93,9 +92,4 @@ async fn a_command_that_the_host_refuses_enters_no_log() {
     assert_eq!(added.expect("the session goes on"), 2);
     node.propose(Command::Finish(1)).await.expect("the host's own commands are not checked");
     server.stop().await.expect("stopped");
-
-    let router = ServerBuilder::router().settings_file(site.config(1));
-    let refused = router.authorize(|_, _| Ok(())).start().await;
-    let refused = refused.expect_err("its services would pass the check by");
-    assert!(refused.to_string().contains("authorize"), "{refused}");
 }

@@ -419,9 +419,7 @@ async fn a_session_works_at_every_node_after_a_restart_and_under_a_new_secret() 
 async fn the_router_does_not_start_with_a_rule_that_it_would_ignore() {
     let site = Site::new(1);
     let router = || ServerBuilder::router().settings_file(site.config(1));
-    for builder in
-        [router().stamp(|_, _| Ok(())), router().throttle(|_, _| Ok(())), router().authorize_watches(|_, _| Ok(()))]
-    {
+    for builder in [router().throttle(|_, _| Ok(())), router().authorize_watches(|_, _| Ok(()))] {
         let refused = builder.start().await.expect_err("refused").to_string();
         assert!(refused.contains("use roles"), "{refused}");
     }

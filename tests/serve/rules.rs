@@ -3,12 +3,17 @@
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Linearizable;
-use conveyor_raft::client::{ClientOptions, TypedClient};
-use conveyor_raft::grpc::{Role, Status, connect};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, TypedClient};
+use conveyor_raft::grpc::{Code, Role, Status, connect};
 use conveyor_raft::proto::cluster_client::ClusterClient;
-use conveyor_raft::proto::{StatusOfAllRequest, StatusRequest, TriggerSnapshotRequest};
+use conveyor_raft::proto::conveyor_etl::checkpoint::CommitOffsetRequest;
+use conveyor_raft::proto::conveyor_etl::checkpoint::checkpoint_service_client::CheckpointServiceClient;
+use conveyor_raft::proto::router_client::RouterClient;
+use conveyor_raft::proto::{
+    KeepAliveRequest, ProposeRequest, StatusOfAllRequest, StatusRequest, TriggerSnapshotRequest,
+};
 use conveyor_raft::server::{ServerBuilder, TestServer};
-use conveyor_raft::{ApplyContext, InMemory, ProposeError, SerdeStateMachine};
+use conveyor_raft::{ApplyContext, InMemory, ProposeError, RouterCommand, SerdeStateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::common::clusters::until;
@@ -99,6 +104,56 @@ async fn queries_that_know_their_caller_need_a_rule_for_watches() -> Outcome {
     for builder in [guarded(), guarded().serve_watches().authorize_watches(|_, _| Ok(())), shop()] {
         start(builder).await?.stop().await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_rules_of_a_router_hold_on_every_route() -> Outcome {
+    let _guard = waiting_guard();
+    let builder = ServerBuilder::router().stamp(|caller, command| {
+        if let RouterCommand::CommitSourceOffset { source_id, .. } = command {
+            *source_id = caller.name().ok_or("no name")?.to_owned();
+        }
+        Ok(())
+    });
+    let builder = builder.authorize(|_, command| match command {
+        RouterCommand::CommitSourceOffset { source_id, .. } if source_id == "eve" => Err("not eve".into()),
+        _ => Ok(()),
+    });
+    let server = TestServer::start(builder).await;
+    let source = || "claimed".to_owned();
+    let commit =
+        |partition| RouterCommand::CommitSourceOffset { source_id: source(), partition, offset: 1, rewind: false };
+
+    let ann = Client::new(server.client_options(Role::Writer, "ann"))?;
+    let session_of_ann = ann.open_session().await?;
+    for (name, is_allowed) in [("ann", true), ("eve", false)] {
+        let options = server.client_options(Role::Writer, name);
+        let channel = connect(&options.endpoints[0], options.identity.as_ref()).await?;
+        let mut router = RouterClient::new(channel.clone());
+        let client = Client::new(options)?;
+
+        let in_batch = client.open_session().await?.propose_batch(vec![commit(0)]).await?.remove(0);
+        for result in [in_batch, client.propose(commit(1)).await, client.propose_once(commit(2)).await] {
+            match result {
+                Err(ClientError::Invalid { why, .. }) if !is_allowed => assert_eq!(why, "not allowed: not eve"),
+                result => assert!(is_allowed && result.is_ok(), "{name}: {result:?}"),
+            }
+        }
+
+        let unary = router.propose(ProposeRequest { command: Some(commit(3).into()), ..Default::default() }).await;
+        let request = CommitOffsetRequest { source_id: source(), partition: 4, offset: 1, timestamp: None };
+        let of_conveyor = CheckpointServiceClient::new(channel).commit_offset(request).await;
+        for refusal in [unary.err(), of_conveyor.err()] {
+            assert_eq!(refusal.map(|status| status.code()), (!is_allowed).then_some(Code::PermissionDenied), "{name}");
+        }
+
+        let kept = router.keep_alive(KeepAliveRequest { session: session_of_ann.id(), forward: false }).await;
+        assert_eq!(kept.is_ok(), is_allowed, "{name}: {kept:?}");
+    }
+
+    let state = server.node().await.state().await;
+    assert_eq!(["ann", "eve", "claimed"].map(|source| state.source_offsets(source, None).count()), [5, 0, 0]);
     Ok(())
 }
 

@@ -1,7 +1,5 @@
 //! Which of the router's commands enter the audit log, and with what.
 
-use std::fmt::Debug;
-
 use tonic::Status;
 
 use crate::error::ProposeError;
@@ -45,7 +43,7 @@ pub(crate) fn begin(origin: &Origin, command: &RouterCommand) -> Option<Box<Audi
 
 /// Begins a line that has all fields of the command as its object. `Debug` escapes their text.
 #[cold]
-pub(super) fn with_fields(origin: &Origin, command: &dyn Debug) -> Box<Audit> {
+fn with_fields(origin: &Origin, command: &RouterCommand) -> Box<Audit> {
     let text = format!("{command:?}");
     let (name, fields) = text.split_once(' ').unwrap_or((&text, ""));
     Box::new(origin.audit(name, fields))

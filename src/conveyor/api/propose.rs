@@ -1,121 +1,104 @@
-//! Conversion of commands and outcomes from and to messages.
+//! The router's own checks of commands, in front of the service that every state machine has, and their outcomes as
+//! messages.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tonic::Status;
-
-use crate::error::ProposeError;
-use crate::grpc::intake::{Handling, Intake};
-use crate::node::proposal::envelope::{encode, encode_with};
-use crate::node::proposal::proposer::Proposer;
-use crate::node::{InSession, ProposeOptions, RaftNode};
-use crate::proto::propose_outcome::Outcome as Item;
-use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
-use crate::router::{FrequentCommand, RouterCommand, RouterResponse, RouterStateMachine, encode_frequent};
-use crate::state_machine::{CommandError as ShapeError, StateMachine};
+use tonic::{Request, Status};
 
 use super::audit;
-use crate::grpc::Role;
-use crate::grpc::server::audit::{Audit, Origin};
+use crate::error::ProposeError;
+use crate::grpc::deadline::Deadline;
+use crate::grpc::intake::{Encoded, Handling};
+use crate::grpc::server::audit::Origin;
+use crate::grpc::services::machine::MachineService;
 use crate::grpc::services::sessions;
-use crate::grpc::status::{failure_at, invalid, of_item};
+use crate::grpc::status::{failure_at, invalid, of_item, permission_denied};
+use crate::grpc::{Caller, Role};
+use crate::node::{InSession, RaftNode};
+use crate::proto::propose_outcome::Outcome as Item;
+use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
+use crate::router::{Outcome, Rejection, RouterCommand, RouterResponse};
+use crate::state_machine::CommandError;
 
-/// Most commands in a batch.
-pub(super) const MAX_BATCH: usize = 4096;
-
-/// A command that a caller proposes. A frequent one is borrowed from the message.
-#[derive(Debug)]
-pub(super) enum Command<'a> {
-    Frequent(FrequentCommand<'a>),
-    Other(RouterCommand),
+/// The call for which commands are proposed.
+#[derive(Clone, Debug)]
+pub(crate) struct Sender {
+    /// The host's rules see its commands. Without one they are not asked.
+    pub(crate) caller: Option<Caller>,
+    /// The role that its commands may need.
+    pub(crate) role: Role,
+    pub(crate) origin: Origin,
+    pub(crate) deadline: Deadline,
 }
 
-impl Command<'_> {
-    #[cfg(test)]
-    pub(super) fn frequent(&self) -> Option<FrequentCommand<'_>> {
-        match self {
-            Self::Frequent(command) => Some(*command),
-            Self::Other(command) => command.frequent(),
-        }
-    }
-
-    pub(super) fn awaits_local_apply(&self) -> bool {
-        matches!(self, Self::Other(command) if awaits_local_apply(command))
-    }
-
-    pub(super) fn needs_operator(&self) -> bool {
-        use FrequentCommand::{CommitGroupOffset, CommitSourceOffset};
-        match self {
-            Self::Frequent(CommitSourceOffset { rewind, .. } | CommitGroupOffset { rewind, .. }) => *rewind,
-            Self::Frequent(_) => false,
-            Self::Other(command) => command.needs_operator(),
-        }
-    }
-
-    pub(super) fn audit(&self, origin: &Origin) -> Option<Box<Audit>> {
-        match self {
-            Self::Frequent(command) => self.needs_operator().then(|| audit::with_fields(origin, command)),
-            Self::Other(command) => audit::begin(origin, command),
-        }
-    }
-
-    /// [`check_names`], and the feature level that [`encode`](Self::encode) does not check.
-    pub(super) async fn check_names(&self, node: &RaftNode) -> Result<(), ShapeError> {
-        match self {
-            Self::Frequent(command) => match command.validate_names() {
-                Err(_) if node.state().await.has_source_of(*command) => Ok(()),
-                checked => checked,
-            },
-            Self::Other(command) => {
-                node.check_level(command.feature_level())?;
-                check_names(node, command).await
-            }
-        }
-    }
-
-    /// Encodes it for the log. Also returns its [kind](StateMachine::command_kind).
-    pub(super) fn encode(&self, session: Option<InSession>) -> (usize, Result<Bytes, ShapeError>) {
-        match self {
-            Self::Frequent(command) => {
-                let payload = encode_with(session, |out| encode_frequent(command, out));
-                (command.kind(), payload)
-            }
-            Self::Other(command) => {
-                let payload = encode_with(session, |out| RouterStateMachine::encode(command, out));
-                (RouterStateMachine::command_kind(command), payload)
-            }
-        }
+impl Sender {
+    /// A client that sends commands itself.
+    pub(super) fn of<T>(request: &Request<T>, caller: &Caller, deadline: Deadline) -> Self {
+        Self { role: caller.role(), caller: Some(caller.clone()), origin: Origin::of(request), deadline }
     }
 }
 
-/// As [`Command::encode`], if the cluster's feature level allows the command.
-pub(super) fn encode_command(
-    node: &RaftNode,
-    session: Option<InSession>,
-    command: &RouterCommand,
-) -> (usize, Result<Bytes, ShapeError>) {
-    let allowed = node.check_level(command.feature_level());
-    let payload = allowed.and_then(|()| encode::<RouterStateMachine>(session, command));
-    (RouterStateMachine::command_kind(command), payload)
+/// The one way of the router's commands from a call to the log.
+#[derive(Clone)]
+pub(crate) struct Commands {
+    pub(crate) node: RaftNode,
+    pub(crate) machine: Arc<MachineService>,
 }
 
-/// Proposes one command.
-pub(crate) async fn propose_one(
-    intake: &Arc<Intake<RouterStateMachine>>,
-    proposer: Proposer,
-    session: Option<InSession>,
-    command: &RouterCommand,
-    options: ProposeOptions,
-) -> Result<RouterResponse, ProposeError> {
-    let encoded = encode_command(&intake.node, session, command);
-    let handling = Handling {
-        // A refusal would let later commands of a session overtake this one.
-        may_refuse: reports_progress(command) && session.is_none(),
-        awaits_local_apply: awaits_local_apply(command),
-        proposer,
-    };
-    intake.propose(encoded, options, handling).await.map(|(_, response)| response.into_typed())
+impl std::fmt::Debug for Commands {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.node.fmt(f)
+    }
+}
+
+impl Commands {
+    /// Stamps a command, and checks it by the router's rules and then by the host's.
+    pub(crate) async fn check(&self, sender: &Sender, command: &mut RouterCommand) -> Result<(), Refusal> {
+        let handlers = &self.machine.handlers;
+        let caller = sender.caller.as_ref().filter(|_| handlers.has_rules());
+        if let Some(caller) = caller {
+            handlers.stamp(caller, command).map_err(Refusal::Denied)?;
+        }
+
+        // Only operators may set progress back or delete it.
+        if command.needs_operator() && sender.role < Role::Operator {
+            if let Some(mut line) = audit::begin(&sender.origin, command) {
+                line.refused(Status::from(Refusal::Role(sender.role)).message());
+            }
+            return Err(Refusal::Role(sender.role));
+        }
+        // Look-alike names are refused, except for records that exist.
+        if let Err(error) = command.validate_names()
+            && !self.node.state().await.has_record_of(command)
+        {
+            return Err(error.into());
+        }
+
+        caller.map_or(Ok(()), |caller| handlers.check(caller, command).map_err(Refusal::Denied))
+    }
+
+    pub(super) fn encode(&self, session: Option<InSession>, command: &RouterCommand) -> Encoded {
+        (command.kind(), self.node.encode(session, command))
+    }
+
+    /// Proposes a command that has passed the [`check`](Self::check).
+    pub(crate) async fn propose(
+        &self,
+        session: Option<InSession>,
+        command: &RouterCommand,
+        deadline: Deadline,
+        forward: bool,
+    ) -> Result<RouterResponse, ProposeError> {
+        let handling = Handling {
+            // A refusal would let later commands of a session overtake this one.
+            may_refuse: reports_progress(command) && session.is_none(),
+            awaits_local_apply: awaits_local_apply(command),
+            proposer: deadline.proposer(),
+        };
+        let options = sessions::options(deadline, forward);
+        let (_, response) = self.machine.intake.propose(self.encode(session, command), options, handling).await?;
+        Ok(response.into_typed())
+    }
 }
 
 /// Whether a follower answers only once it has applied the command itself. Leases are renewed and positions are
@@ -160,51 +143,8 @@ fn reports_progress(command: &RouterCommand) -> bool {
     )
 }
 
-/// Refuses look-alike names, except for records that exist.
-pub(crate) async fn check_names(node: &RaftNode, command: &RouterCommand) -> Result<(), ShapeError> {
-    match command.validate_names() {
-        Err(_) if node.state().await.has_record_of(command) => Ok(()),
-        checked => checked,
-    }
-}
-
-/// Decodes a command, if the caller may propose it.
-pub(super) async fn command(
-    node: &RaftNode,
-    role: Role,
-    origin: &Origin,
-    command: Option<proto::RouterCommand>,
-) -> Result<RouterCommand, CommandError> {
-    let command = read(command)?;
-    allow(role, command.needs_operator(), || audit::begin(origin, &command))?;
-    check_names(node, &command).await?;
-    Ok(command)
-}
-
 pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterCommand, CommandError> {
-    let command = command.ok_or_else(|| ShapeError { field: "command".to_owned(), why: "is missing".to_owned() })?;
-    Ok(RouterCommand::try_from(command)?)
-}
-
-/// Only operators may set progress back, delete it, or drain a sidecar. A refusal enters the command's `audit` line.
-pub(super) fn allow(
-    role: Role,
-    needs_operator: bool,
-    audit: impl FnOnce() -> Option<Box<Audit>>,
-) -> Result<(), CommandError> {
-    if needs_operator && role < Role::Operator {
-        if let Some(mut audit) = audit() {
-            audit.refused(CommandError::Role(role).status().message());
-        }
-        Err(CommandError::Role(role))
-    } else {
-        Ok(())
-    }
-}
-
-/// The command's position in its session, if it has one.
-pub(super) fn in_session(at: Option<proto::InSession>) -> Result<Option<InSession>, CommandError> {
-    sessions::position(at).map_err(CommandError::Shape)
+    command.ok_or_else(|| CommandError { field: "command".to_owned(), why: "is missing".to_owned() })?.try_into()
 }
 
 /// The outcome of item `item`.
@@ -221,60 +161,60 @@ pub(super) fn outcome(node: &RaftNode, item: u32, result: Result<RouterResponse,
 
 /// Why a command was not proposed.
 #[derive(Debug)]
-pub(super) enum CommandError {
-    Shape(ShapeError),
+pub(crate) enum Refusal {
+    Invalid(CommandError),
+    /// It needs an operator, and the caller has this role.
     Role(Role),
+    /// A rule of the host has refused it.
+    Denied(String),
 }
 
-impl From<ShapeError> for CommandError {
-    fn from(error: ShapeError) -> Self {
-        Self::Shape(error)
+impl From<CommandError> for Refusal {
+    fn from(error: CommandError) -> Self {
+        Self::Invalid(error)
     }
 }
 
-impl CommandError {
-    pub(super) fn status(self) -> Status {
-        match self {
-            Self::Shape(error) => invalid(&error.field, error.why),
-            Self::Role(has) => crate::grpc::status::permission_denied(Role::Operator, has),
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Invalid(error) => invalid(&error.field, error.why),
+            Refusal::Role(has) => permission_denied(Role::Operator, has),
+            Refusal::Denied(why) => Self::permission_denied(why),
         }
     }
+}
 
-    pub(super) fn item(self, item: u32) -> Item {
+impl Refusal {
+    /// The outcome of item `item`. Among those that clients know, only that of an invalid command is final.
+    pub(super) fn outcome(self, item: u32) -> ProposeOutcome {
         let (field, why) = match self {
-            Self::Shape(error) => (error.field, error.why),
+            Self::Invalid(error) => (error.field, error.why),
             Self::Role(has) => ("rewind".to_owned(), format!("needs the role operator, the caller has {has}")),
+            Self::Denied(why) => ("command".to_owned(), format!("not allowed: {why}")),
         };
         let invalid = proto::Invalid { field, why, item: None, certainty: Certainty::NotApplied as i32 };
-        of_item(item, Item::Invalid(invalid))
+        ProposeOutcome { outcome: Some(of_item(item, Item::Invalid(invalid))) }
     }
 }
 
 /// The response of an applied command, or the rejection.
 pub(super) fn answer(response: RouterResponse) -> Result<ProposeResponse, proto::Rejected> {
-    use crate::router::Outcome;
-    let index = response.index;
-    let term = response.term;
-    let time_ms = response.time_ms;
-    let (answer, unchanged) = match response.outcome {
+    let RouterResponse { index, term, time_ms, duplicate, outcome } = response;
+    let (answer, unchanged) = match outcome {
         Outcome::Applied(answer) => (answer, false),
         Outcome::Unchanged(answer) => (answer, true),
-        Outcome::Rejected(rejection) => {
-            return Err(proto::Rejected {
-                reason: rejection.reason().to_owned(),
-                index,
-                current: rejection.current(),
-                certainty: Certainty::NoEffect as i32,
-                message: rejection.to_string(),
-            });
-        }
+        Outcome::Rejected(rejection) => return Err(rejection_at(index, &rejection)),
     };
-    Ok(ProposeResponse {
+    Ok(ProposeResponse { index, term, time_ms, duplicate, unchanged, answer: Some(Box::new((&answer).into())) })
+}
+
+pub(crate) fn rejection_at(index: u64, rejection: &Rejection) -> proto::Rejected {
+    proto::Rejected {
+        reason: rejection.reason().to_owned(),
         index,
-        term,
-        time_ms,
-        duplicate: response.duplicate,
-        unchanged,
-        answer: Some(Box::new((&answer).into())),
-    })
+        current: rejection.current(),
+        certainty: Certainty::NoEffect as i32,
+        message: rejection.to_string(),
+    }
 }

@@ -8,10 +8,18 @@ use prost::{DecodeError, Message};
 use crate::error::ProposeError;
 use crate::node::RaftNode;
 use crate::proto::fields::{FieldReader, FieldWriter};
-use crate::proto::{InSession, ItemOutcome, ProposeItem, ProposeOutcome};
-use crate::router::{CommandOutput, FrequentCommand, Outcome, RouterResponse};
+use crate::proto::{self, InSession, ItemOutcome, ProposeItem, ProposeOutcome};
+use crate::router::{CommandOutput, FrequentCommand, Outcome, RouterCommand, RouterResponse};
+use crate::state_machine::CommandError;
 
-use super::propose::{self, Command, CommandError};
+use super::propose;
+
+/// The command of an item. A frequent one is borrowed from the message.
+#[derive(Debug)]
+pub(super) enum Command<'a> {
+    Frequent(FrequentCommand<'a>),
+    Other(RouterCommand),
+}
 
 /// A [`ProposeItem`] with its decoded command.
 #[derive(Debug)]
@@ -33,6 +41,12 @@ impl<'a> Item<'a> {
             Some(item) => Ok(item),
             None => Ok(ProposeItem::decode(item)?.into()),
         }
+    }
+
+    /// A command of a batch, which has one session and one deadline for all.
+    pub(super) fn in_batch(nth: u32, command: proto::RouterCommand) -> Self {
+        let command = propose::read(Some(command)).map(Command::Other);
+        Self { id: nth.into(), command, session: None, timeout_ms: 0, unordered: false, forward: false, bytes: 0 }
     }
 
     /// Decodes an item with a frequent command.
@@ -113,7 +127,6 @@ mod tests {
     use crate::proto::fields::find_entries;
     use crate::proto::propose_outcome::Outcome as Detail;
     use crate::proto::{ProposeStreamRequest, ProposeStreamResponse};
-    use crate::router::RouterCommand;
 
     fn read(message: &[u8], limit: usize) -> Result<Vec<Item<'_>>, DecodeError> {
         find_entries(message, ENTRIES, limit)?.into_iter().map(|item| Item::decode(&message[item])).collect()
@@ -144,12 +157,10 @@ mod tests {
 
     /// The frequent command, or the other one.
     fn known<'a>(item: &'a Item<'_>) -> Option<(Option<FrequentCommand<'a>>, Option<&'a RouterCommand>)> {
-        let command = item.command.as_ref().ok()?;
-        let other = match command {
-            Command::Other(other) if other.frequent().is_none() => Some(other),
-            _ => None,
-        };
-        Some((command.frequent(), other))
+        Some(match item.command.as_ref().ok()? {
+            Command::Frequent(frequent) => (Some(*frequent), None),
+            Command::Other(other) => (other.frequent(), other.frequent().is_none().then_some(other)),
+        })
     }
 
     fn same(read: &Item<'_>, expected: &Item<'_>) -> bool {

@@ -9,51 +9,48 @@ use tokio_stream::Empty;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::error::{ProposeError, ReadError};
-use crate::grpc::intake::Intake;
-use crate::node::{ProposeOptions, RaftNode};
+use crate::error::ReadError;
+use crate::node::RaftNode;
+use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::router_server::Router;
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest, KeepAliveResponse, ListAnswer,
-    OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest, ProposeBatchResponse, ProposeOutcome, ProposeRequest,
+    OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest, ProposeBatchResponse, ProposeRequest,
     ProposeResponse, ProposeStreamRequest, ProposeStreamResponse, ReadAnswer, ReadOptions, ReadRequest, StatePart,
     SummaryRequest, SummaryResponse, WatchRequest, WatchResponse,
 };
-use crate::router::RouterStateMachine;
 use crate::types::Limit;
 
 use super::audit;
 use super::long_lists::Lists;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
-use super::propose::{self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session};
+use super::propose::{self, Commands, Refusal, Sender, answer};
 use super::propose_stream::ProposalStream;
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
+use crate::grpc::Role;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
-use crate::grpc::intake::BACKLOG_TIME;
-use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::server::lifetime::until_ending;
 use crate::grpc::server::overload::Overload;
-use crate::grpc::server::overload::names::NameWindow;
-use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
-use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
-use crate::grpc::{Caller, Role};
+use crate::grpc::status::{invalid, overloaded, rejected, unread};
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 
+/// Most commands in a batch.
+const MAX_BATCH: usize = 4096;
 /// Whole states sent at a time; each holds the state and a thread that waits for its caller.
 const STATES: usize = 64;
 
 pub(crate) struct RouterService {
     node: RaftNode,
-    intake: Arc<Intake<RouterStateMachine>>,
+    commands: Commands,
     roles: Roles,
     streams: CallStreams,
     watches: Watches,
@@ -66,13 +63,12 @@ pub(crate) struct RouterService {
 
 impl RouterService {
     pub(crate) fn new(
-        intake: Arc<Intake<RouterStateMachine>>,
-        roles: Roles,
+        commands: Commands,
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
         overload: &Arc<Overload>,
     ) -> Self {
-        let node = intake.node.clone();
+        let node = commands.node.clone();
         let in_use = node.budgets_in_use();
         Self {
             streams: CallStreams::new(node.untyped(), limits, closing.clone(), overload),
@@ -80,14 +76,10 @@ impl RouterService {
             states: in_use.semaphore("states being sent", STATES),
             lists: Lists::new(in_use),
             node,
-            intake,
-            roles,
+            roles: commands.machine.roles.clone(),
+            commands,
             pinned: Arc::default(),
         }
-    }
-
-    fn failure(&self, error: ProposeError, deadline: Deadline) -> Status {
-        status(failure_at(&self.node, error), deadline.is_missed())
     }
 
     /// The applied state. Waits for a state machine that hangs without blocking a thread.
@@ -142,10 +134,8 @@ impl RouterService {
 
     /// Handles a call of `ProposeStream`.
     pub(crate) fn proposals(&self, request: Request<Streaming<Bytes>>) -> Result<Response<OutcomeMessages>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        sessions::check_founding(&self.node, request.metadata())?;
-        let proposer = Deadline::of(&request).proposer();
-        let commands = ProposalStream::new(self.node.clone(), caller, Origin::of(&request), proposer);
+        let (caller, deadline) = self.commands.machine.admit_stream(&request)?;
+        let commands = ProposalStream::new(self.commands.clone(), Sender::of(&request, &caller, deadline), caller);
         self.streams.open(commands, until_ending(request))
     }
 
@@ -154,72 +144,6 @@ impl RouterService {
         self.roles.require(&request, Role::Reader)?;
         self.watches.open(&self.node, watching::checked(request, watching::plain)?).await
     }
-
-    /// Proposes commands in order, none after one that was not appended, and waits for all outcomes.
-    async fn propose_all(
-        &self,
-        caller: &Caller,
-        origin: &Origin,
-        request: ProposeBatchRequest,
-        deadline: Deadline,
-    ) -> Result<Vec<ProposeOutcome>, CommandError> {
-        let first = in_session(request.session)?;
-        let count = request.commands.len();
-        let mut outcomes = vec![ProposeOutcome::default(); count];
-        let mut proposals = Proposals::new(self.node.untyped(), deadline.proposer());
-        let mut window = self.streams.window.join();
-        let mut of_name = self.streams.name_of(caller).map(NameWindow::new);
-        let mut items = (0..count as u32).zip(request.commands);
-
-        while items.len() + proposals.in_flight().count > 0 {
-            let in_flight = proposals.in_flight().count;
-            let mut room = items.len();
-            if let Some(of_name) = &mut of_name {
-                of_name.hold(in_flight, 0);
-                room = room.min(of_name.room(self.node.context().batch_window.quick_commands()));
-                of_name.hold(in_flight + room, 0);
-            }
-            let room = window.reserve(in_flight, room);
-
-            for (item, message) in items.by_ref().take(room) {
-                match command(&self.node, caller.role(), origin, Some(message)).await {
-                    Ok(command) => {
-                        let session = first.map(|first| first.after(item.into()));
-                        let proposal = Proposal {
-                            encoded: propose::encode_command(&self.node, session, &command),
-                            session,
-                            unordered: false,
-                            options: options(deadline, request.forward),
-                            awaits_local_apply: awaits_local_apply(&command),
-                            bytes: 0,
-                        };
-                        let line = audit::begin(origin, &command);
-                        proposals.submit((item, line), proposal).await;
-                    }
-                    Err(error) => {
-                        proposals.note_refusal(false);
-                        outcomes[item as usize].outcome = Some(error.item(item));
-                    }
-                }
-            }
-
-            if room == 0 {
-                let finished = proposals.finish(|(item, line), outcome| {
-                    let result = audit::settled(line, outcome);
-                    outcomes[item as usize] = propose::outcome(&self.node, item, result);
-                });
-                let _ = tokio::time::timeout(BACKLOG_TIME, finished).await;
-            }
-        }
-
-        // The last answers enlarge the window too.
-        window.note(0);
-        Ok(outcomes)
-    }
-}
-
-fn options(deadline: Deadline, forward: bool) -> ProposeOptions {
-    ProposeOptions { deadline: Some(deadline.left()), forward }
 }
 
 /// Methods of [`Router`] that `single` or `list` answers, as `async_trait` would write them.
@@ -241,23 +165,17 @@ macro_rules! reads {
 #[tonic::async_trait]
 impl Router for RouterService {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        let role = self.roles.require(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        if request.get_ref().session.is_some() {
-            sessions::check_founding(&self.node, request.metadata())?;
-        }
-
-        let origin = Origin::of(&request);
+        let machine = &self.commands.machine;
+        let (caller, deadline) = machine.admit(&request, request.get_ref().session.map(|at| at.session)).await?;
+        let sender = Sender::of(&request, &caller, deadline);
         let request = request.into_inner();
-        let at = in_session(request.session).map_err(CommandError::status)?;
-        let command = command(&self.node, role, &origin, request.command).await.map_err(CommandError::status)?;
+        let at = machine.resolve(&caller, request.session).map_err(Refusal::from)?;
+        let mut command = propose::read(request.command).map_err(Refusal::from)?;
+        self.commands.check(&sender, &mut command).await?;
 
-        let options = options(deadline, request.forward);
-        let mut audit = audit::begin(&origin, &command);
-        let proposer = deadline.proposer();
-        let proposed = propose::propose_one(&self.intake, proposer, at, &command, options).await;
-
-        let response = proposed.map_err(|error| self.failure(error, deadline));
+        let mut audit = audit::begin(&sender.origin, &command);
+        let proposed = self.commands.propose(at, &command, deadline, request.forward).await;
+        let response = proposed.map_err(|error| sessions::failed(&self.node, error, deadline));
         audit::settle(audit.as_deref_mut(), &response);
         answer(response?).map(Response::new).map_err(|refusal| rejected(&refusal))
     }
@@ -266,21 +184,16 @@ impl Router for RouterService {
         &self,
         request: Request<ProposeBatchRequest>,
     ) -> Result<Response<ProposeBatchResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        if request.get_ref().session.is_some() {
-            sessions::check_founding(&self.node, request.metadata())?;
-        }
-
-        let origin = Origin::of(&request);
-        let request = request.into_inner();
-        let count = request.commands.len();
+        let session = request.get_ref().session.map(|at| at.session);
+        let (caller, deadline) = self.commands.machine.admit(&request, session).await?;
+        let count = request.get_ref().commands.len();
         if count > MAX_BATCH {
             let why = format!("are {count}, at most {MAX_BATCH} fit in a batch");
             return Err(invalid("commands", why));
         }
 
-        let outcomes = self.propose_all(&caller, &origin, request, deadline).await.map_err(CommandError::status)?;
+        let commands = ProposalStream::new(self.commands.clone(), Sender::of(&request, &caller, deadline), caller);
+        let outcomes = commands.batch(&self.streams, request.into_inner()).await?;
         Ok(Response::new(ProposeBatchResponse { outcomes }))
     }
 
@@ -298,21 +211,18 @@ impl Router for RouterService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
-        sessions::open(&self.node, request).await
+        self.commands.machine.open_session(request).await
     }
 
     async fn keep_alive(&self, request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
-        sessions::keep_alive(&self.node, request).await
+        self.commands.machine.keep_alive(request).await
     }
 
     async fn close_session(
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
-        sessions::close(&self.node, request).await
+        self.commands.machine.close_session(request).await
     }
 
     type GetStateStream = ReceiverStream<Result<StatePart, Status>>;

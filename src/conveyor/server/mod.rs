@@ -21,7 +21,7 @@ impl ServerBuilder<RouterStateMachine> {
         builder.host.application = Some(Application {
             name: "Conveyor's router",
             check,
-            serve: |edge, node, listener| edge.serve(node.into_typed(), listener),
+            serve: |edge, node, listener, handlers| edge.serve_router(node.into_typed(), listener, handlers),
             counted: &["services", "sidecars", "pipelines", "groups"],
             measure: |view| {
                 let state = view.typed::<RouterState>();
@@ -35,11 +35,11 @@ impl ServerBuilder<RouterStateMachine> {
 }
 
 fn check(config: &Config, handlers: &Handlers) -> Result<(), Failure> {
-    let Handlers { checks, stamps, throttles, watch_checks, answers_by_caller, .. } = handlers;
-    if *answers_by_caller || checks.len() + stamps.len() + throttles.len() + watch_checks.len() > 0 {
+    // The router's reads and watches ask no rule, and Conveyor's programs repeat no call that is put off.
+    if handlers.answers_by_caller || !handlers.watch_checks.is_empty() || !handlers.throttles.is_empty() {
         return Err(Failure::new(
-            "`authorize`, `authorize_watches`, `stamp`, `throttle` and queries that know their caller do not work with \
-             Conveyor's router: use roles",
+            "`authorize_watches`, `throttle` and queries that know their caller do not work with Conveyor's router: \
+             use roles",
         ));
     }
     if config.node.large_commands {

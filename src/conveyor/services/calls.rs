@@ -13,19 +13,19 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::conveyor::api::audit;
 use crate::conveyor::api::long_lists::{Effort, Lists};
-use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
+use crate::conveyor::api::propose::{Commands, Sender, is_heartbeat, is_position, rejection_at};
 use crate::conveyor::leader::LEVEL_2;
 use crate::error::{Certainty, ProposeError};
+use crate::grpc::Role;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::made_uncertain;
-use crate::grpc::intake::Intake;
 use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::overload::Overload;
 use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
-use crate::grpc::status::{BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread};
-use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
+use crate::grpc::status::{BEHIND, deadline_passed, failure_at, gone, overloaded, rejected, status, unread};
+use crate::node::{Applied, RaftNode, ReadConsistency, ReadOptions, Stale};
 use crate::router::limits::FEATURE_LEVEL;
-use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine};
+use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState};
 use crate::types::{Limit, LogIndex};
 
 use crate::conveyor::watched::Watched;
@@ -49,7 +49,7 @@ impl Drop for Background {
 #[derive(Clone, Debug)]
 pub(super) struct Calls {
     pub(super) node: RaftNode,
-    pub(super) intake: Arc<Intake<RouterStateMachine>>,
+    pub(super) commands: Commands,
     /// Whether the edge is closing; `None` on a server of the caller's own, which does not tell.
     pub(super) closing: Option<watch::Receiver<bool>>,
     /// The load of the edge; `None` on such a server too.
@@ -63,6 +63,14 @@ pub(super) struct Calls {
 }
 
 impl Calls {
+    /// The call for which a service proposes commands. The service makes only those that a writer may cause.
+    pub(super) fn sender<T>(&self, request: &Request<T>) -> Result<Sender, Status> {
+        let machine = &self.commands.machine;
+        // A server of the caller's own knows no callers, and has no rules.
+        let caller = machine.handlers.has_rules().then(|| machine.roles.caller(request, Role::Writer)).transpose()?;
+        Ok(Sender { caller, role: Role::Operator, origin: Origin::of(request), deadline: Deadline::of(request) })
+    }
+
     /// Waits until all streams have to end, because the edge closes or the node can no longer keep them current.
     /// Returns their status, with which the caller goes on at another node.
     pub(super) fn streams_end(&self) -> impl Future<Output = Status> + Send + use<> {
@@ -89,16 +97,15 @@ impl Calls {
 
     /// Proposes a command, at the leader if need be. Waits for an election, since Conveyor's programs repeat no call: a
     /// sidecar exits if its registration fails.
-    pub(super) async fn respond(&self, command: RouterCommand, deadline: Deadline) -> Result<RouterResponse, Status> {
-        check_names(&self.node, &command).await.map_err(|error| invalid(&error.field, error.why))?;
+    pub(super) async fn respond(&self, mut command: RouterCommand, sender: &Sender) -> Result<RouterResponse, Status> {
+        self.commands.check(sender, &mut command).await?;
+        let deadline = sender.deadline;
 
         // The error of an attempt that may have taken effect, about which later refusals say nothing.
         let mut in_doubt = None;
         let error = loop {
-            let options = ProposeOptions { deadline: Some(deadline.left()), forward: true };
             let known = self.node.term_and_leader();
-            let proposer = deadline.proposer();
-            let error = match propose_one(&self.intake, proposer, None, &command, options).await {
+            let error = match self.commands.propose(None, &command, deadline, true).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -165,7 +172,9 @@ impl Calls {
                 2 => RouterCommand::UseLevel2 {},
                 _ => RouterCommand::UseLevel3 {},
             };
-            Box::pin(self.respond(command, deadline)).await?;
+            // The node needs this command whoever calls, so it is no matter for the host's rules.
+            let own = Sender { caller: None, role: Role::Writer, origin: Origin::default(), deadline };
+            Box::pin(self.respond(command, &own)).await?;
         }
         self.level_in_use.fetch_max(level, Ordering::Release);
         Ok(level >= needed)
@@ -222,23 +231,22 @@ impl Calls {
     pub(super) async fn propose(
         &self,
         command: RouterCommand,
-        deadline: Deadline,
+        sender: &Sender,
     ) -> Result<Result<CommandOutput, Rejection>, Status> {
-        Ok(self.respond(command, deadline).await?.into_result())
+        Ok(self.respond(command, sender).await?.into_result())
     }
 
     /// Proposes the commands of a call that enters the audit log, in order and up to the first that is rejected.
     pub(super) async fn propose_audited(
         &self,
-        origin: &Origin,
         commands: impl IntoIterator<Item = RouterCommand>,
-        deadline: Deadline,
+        sender: &Sender,
     ) -> Result<Result<Vec<CommandOutput>, Rejection>, Status> {
         let mut outputs = Vec::new();
         let mut line = None::<Box<Audit>>;
         for command in commands {
-            let earlier = std::mem::replace(&mut line, audit::begin(origin, &command));
-            let response = self.respond(command, deadline).await;
+            let earlier = std::mem::replace(&mut line, audit::begin(&sender.origin, &command));
+            let response = self.respond(command, sender).await;
             audit::settle(line.as_deref_mut(), &response);
             if let (Some(line), Some(earlier)) = (&mut line, earlier) {
                 line.include(*earlier);
@@ -254,8 +262,8 @@ impl Calls {
     }
 
     /// [`propose`](Self::propose) for calls that fail if the command is rejected.
-    pub(super) async fn apply(&self, command: RouterCommand, deadline: Deadline) -> Result<CommandOutput, Status> {
-        self.propose(command, deadline).await?.map_err(|rejection| refused(&rejection))
+    pub(super) async fn apply(&self, command: RouterCommand, sender: &Sender) -> Result<CommandOutput, Status> {
+        self.propose(command, sender).await?.map_err(|rejection| refused(&rejection))
     }
 
     /// The state with everything that was acknowledged to any client before this call.
@@ -339,13 +347,7 @@ fn is_idempotent(command: &RouterCommand) -> bool {
 
 /// The status of a rejected command.
 pub(super) fn refused(rejection: &Rejection) -> Status {
-    rejected(&crate::proto::Rejected {
-        reason: rejection.reason().to_owned(),
-        index: 0,
-        current: rejection.current(),
-        certainty: crate::proto::Certainty::NoEffect as i32,
-        message: rejection.to_string(),
-    })
+    rejected(&rejection_at(0, rejection))
 }
 
 /// The status of a call whose command has failed after so many others were applied. A refusal covers only the last one.

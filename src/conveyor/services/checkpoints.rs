@@ -7,11 +7,11 @@ use tonic::{Request, Response, Status};
 
 use crate::concurrency::lock;
 use crate::conveyor::api::long_lists::Effort;
+use crate::conveyor::api::propose::Sender;
 use crate::conveyor::description::{self, namespace_of};
 use crate::conveyor::pods::{belongs_to, cut_workload};
 use crate::conveyor::scheduler::{placed_stages, spread_command};
 use crate::conveyor::selector::Selector;
-use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
 use crate::router::{CommandOutput, GroupState, Id, PlacedStage, Rejection, RouterCommand, RouterState};
 
@@ -154,15 +154,15 @@ fn pipeline_checkpoints(
 impl Checkpoints {
     /// Commits an offset for the member that owns the partition: Conveyor's callers do not say who they are. A
     /// partition that no member has yet is assigned first.
-    async fn commit_for_group(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
-        self.calls.await_level2(deadline).await?;
+    async fn commit_for_group(&self, request: &CommitGroupOffsetRequest, sender: &Sender) -> Result<(), Status> {
+        self.calls.await_level2(sender.deadline).await?;
         let commit = RouterCommand::CommitPartitionOffset {
             group_id: request.group_id.clone(),
             source_id: request.source_id.clone(),
             partition: request.partition,
             offset: request.offset,
         };
-        let response = self.calls.respond(commit, deadline).await?;
+        let response = self.calls.respond(commit, sender).await?;
         let index = response.index;
         let unowned = match response.into_result() {
             Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
@@ -170,7 +170,7 @@ impl Checkpoints {
             Err(rejection) => return Err(refused(&rejection)),
         };
 
-        let state = self.calls.read_at(index, deadline).await?;
+        let state = self.calls.read_at(index, sender.deadline).await?;
         let gets_owner = |group: &Arc<GroupState>| {
             group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
         };
@@ -180,14 +180,14 @@ impl Checkpoints {
         drop(state);
 
         // Boxed, since it is rare and its future is large.
-        Box::pin(self.commit_by_state(request, deadline)).await
+        Box::pin(self.commit_by_state(request, sender)).await
     }
 
     /// The same with a view of the state, for a partition without an owner.
-    async fn commit_by_state(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
+    async fn commit_by_state(&self, request: &CommitGroupOffsetRequest, sender: &Sender) -> Result<(), Status> {
         let id = request.group_id.as_str();
         let partition = request.partition;
-        while !deadline.passed() {
+        while !sender.deadline.passed() {
             let state = self.calls.node.state().await;
             let group = state.groups.get(id);
             let owner = group.and_then(|group| group.owners.get(&partition));
@@ -197,7 +197,7 @@ impl Checkpoints {
                 && self.assign_partitions
                 && is_ours(&state, group)
             {
-                self.assign(&group.group_id, partition, deadline).await?;
+                self.assign(&group.group_id, partition, sender).await?;
                 continue;
             }
 
@@ -214,14 +214,14 @@ impl Checkpoints {
             let seen = group.map(|group| group.generation);
             drop(state);
 
-            let response = self.calls.respond(commit, deadline).await?;
+            let response = self.calls.respond(commit, sender).await?;
             let index = response.index;
             let rejection = match response.into_result() {
                 Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
                 Err(rejection) => rejection,
             };
 
-            let state = self.calls.read_at(index, deadline).await?;
+            let state = self.calls.read_at(index, sender.deadline).await?;
             if state.view.groups.get(id).map(|group| group.generation) == seen {
                 return Err(refused(&rejection));
             }
@@ -230,22 +230,16 @@ impl Checkpoints {
     }
 
     /// Tries once to give a partition an owner; the local state then shows the result.
-    async fn assign(&self, id: &Id, partition: u32, deadline: Deadline) -> Result<(), Status> {
+    async fn assign(&self, id: &Id, partition: u32, sender: &Sender) -> Result<(), Status> {
         let unowned = Arc::clone(lock(&self.unowned).entry(id.clone()).or_default());
-        let assigned = self.assign_in_turn(id, partition, &unowned, deadline).await;
+        let assigned = self.assign_in_turn(id, partition, &unowned, sender).await;
         let mut all = lock(&self.unowned);
         drop(unowned);
         all.retain(|_, waiting| Arc::strong_count(waiting) > 1);
         assigned
     }
 
-    async fn assign_in_turn(
-        &self,
-        id: &Id,
-        partition: u32,
-        unowned: &Unowned,
-        deadline: Deadline,
-    ) -> Result<(), Status> {
+    async fn assign_in_turn(&self, id: &Id, partition: u32, unowned: &Unowned, sender: &Sender) -> Result<(), Status> {
         lock(&unowned.partitions).insert(partition);
         let _turn = unowned.turn.lock().await;
 
@@ -261,8 +255,8 @@ impl Checkpoints {
         let assign = spread_command(&state, group, &all);
         drop(state);
 
-        let response = self.calls.respond(assign, deadline).await?;
-        self.calls.read_at(response.index, deadline).await?;
+        let response = self.calls.respond(assign, sender).await?;
+        self.calls.read_at(response.index, sender.deadline).await?;
         match response.into_result() {
             Ok(_) => {}
             Err(Rejection::StaleGeneration { .. }) => lock(&unowned.partitions).extend(wanted),
@@ -278,7 +272,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<CommitOffsetRequest>,
     ) -> Result<Response<CommitOffsetResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let request = request.into_inner();
         let command = RouterCommand::CommitSourceOffset {
             source_id: request.source_id,
@@ -287,7 +281,7 @@ impl CheckpointService for Checkpoints {
             rewind: false,
         };
 
-        match self.calls.propose(command, deadline).await? {
+        match self.calls.propose(command, sender).await? {
             Ok(_) | Err(Rejection::Behind { .. }) => {}
             Err(rejection) => return Err(refused(&rejection)),
         }
@@ -305,7 +299,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<WatermarkRequest>,
     ) -> Result<Response<WatermarkResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let given = request.into_inner().watermark.ok_or_else(|| invalid("watermark", "is missing"))?;
         let command = RouterCommand::AdvanceWatermark {
             source_id: given.source_id.clone(),
@@ -314,13 +308,13 @@ impl CheckpointService for Checkpoints {
             event_time: event_time(given.timestamp),
         };
 
-        let response = self.calls.respond(command, deadline).await?;
+        let response = self.calls.respond(command, sender).await?;
         let index = response.index;
         let global = match response.into_result() {
             Ok(CommandOutput::Watermark { global, .. }) => Some(global),
             Ok(_) => None,
             Err(Rejection::Behind { .. }) => {
-                let state = self.calls.read_at(index, deadline).await?;
+                let state = self.calls.read_at(index, sender.deadline).await?;
                 state.view.global_watermark(&given.source_id)
             }
             Err(rejection) => return Err(refused(&rejection)),
@@ -343,7 +337,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<SaveCheckpointRequest>,
     ) -> Result<Response<SaveCheckpointResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let request = request.into_inner();
         let offsets = request.source_offsets.into_iter();
         let command = RouterCommand::SaveServiceCheckpoint {
@@ -353,7 +347,7 @@ impl CheckpointService for Checkpoints {
             source_offsets: offsets.map(|(source, all)| (source, all.offsets)).collect(),
         };
 
-        let created_at = match self.calls.apply(command, deadline).await? {
+        let created_at = match self.calls.apply(command, sender).await? {
             CommandOutput::CheckpointSaved { created_at_ms, .. } => Some(timestamp(created_at_ms)),
             _ => None,
         };
@@ -388,8 +382,8 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<CommitGroupOffsetRequest>,
     ) -> Result<Response<CommitGroupOffsetResponse>, Status> {
-        let deadline = Deadline::of(&request);
-        self.commit_for_group(request.get_ref(), deadline).await?;
+        let sender = &self.calls.sender(&request)?;
+        self.commit_for_group(request.get_ref(), sender).await?;
         Ok(Response::new(CommitGroupOffsetResponse { success: true }))
     }
 

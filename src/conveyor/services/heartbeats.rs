@@ -14,6 +14,7 @@ use tracing::Instrument;
 use super::calls::{AHEAD, Calls, refused};
 use super::convert::{duration, health};
 use crate::concurrency::lock;
+use crate::conveyor::api::propose::Sender;
 use crate::conveyor::told::Told;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
@@ -93,6 +94,8 @@ impl Pace {
 
 pub(super) struct HeartbeatStream {
     calls: Calls,
+    /// With the deadline of the present heartbeat.
+    sender: Sender,
     listeners: Arc<Listeners>,
     revoked: Arc<Notify>,
     /// The services whose leases it has renewed.
@@ -102,8 +105,8 @@ pub(super) struct HeartbeatStream {
 }
 
 impl HeartbeatStream {
-    pub(super) fn new(calls: Calls, listeners: Arc<Listeners>) -> Self {
-        Self { calls, listeners, revoked: Arc::default(), services: HashMap::new(), renewed: 0 }
+    pub(super) fn new(calls: Calls, sender: Sender, listeners: Arc<Listeners>) -> Self {
+        Self { calls, sender, listeners, revoked: Arc::default(), services: HashMap::new(), renewed: 0 }
     }
 
     /// Answers each heartbeat, and sends revocations in between, until the stream ends.
@@ -230,6 +233,7 @@ impl HeartbeatStream {
     /// Answers one heartbeat.
     async fn heartbeat(&mut self, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
         let deadline = Deadline::default();
+        self.sender.deadline = deadline;
         let id = request.service_id.as_str();
         let said = request.health.map(|said| health(said.status()));
         let said = said.filter(|said| *said != Health::Unknown);
@@ -240,7 +244,7 @@ impl HeartbeatStream {
             return Ok(self.unacknowledged(id).await);
         };
 
-        let response = self.calls.respond(renew, deadline).await?;
+        let response = self.calls.respond(renew, &self.sender).await?;
         self.renewed = response.index;
         if let Outcome::Applied(CommandOutput::ServiceRenewed { lease_ms, groups, revision }) = &response.outcome
             && self.services[id].knows(groups, *revision)
@@ -264,7 +268,7 @@ impl HeartbeatStream {
             let update =
                 RouterCommand::UpdateServiceHealth { service_id: id.to_owned(), health: said.as_str().to_owned() };
             // The service may have been removed since; the next heartbeat tells.
-            let _ = self.calls.propose(update, deadline).await?;
+            let _ = self.calls.propose(update, &self.sender).await?;
         }
         Ok(answer(Some(lease_ms), commands))
     }

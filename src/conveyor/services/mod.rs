@@ -21,11 +21,14 @@ use tonic::service::{Interceptor, Routes};
 use tracing::Instrument;
 
 use super::api::long_lists::{EncodeLongLists, Lists};
+use super::api::propose::Commands;
 use super::{capacity, leader};
-use crate::grpc::intake::Intake;
+use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::direct::DirectMethods;
 use crate::grpc::server::overload::Overload;
 use crate::grpc::server::requests::accepting;
+use crate::grpc::services::handlers::Handlers;
+use crate::grpc::services::machine::MachineService;
 use crate::grpc::{BackupServiceImpl, EdgeLimits, Role};
 use crate::node::RaftNode;
 use crate::node::Untyped;
@@ -130,8 +133,9 @@ impl Services {
     /// The routes lack health, backups, the fast path and what the program's commands call. To have those beside your
     /// own services, use [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) instead.
     pub fn routes(self) -> Routes {
-        let intake = Intake::new(self.node.clone());
-        self.add_to((Routes::default(), &mut DirectMethods::default()), intake, None, Ok)
+        let machine = MachineService::new(self.node.untyped(), Roles::default(), Handlers::of::<RouterStateMachine>());
+        let commands = Commands { node: self.node.clone(), machine };
+        self.add_to((Routes::default(), &mut DirectMethods::default()), commands, None, Ok)
     }
 
     /// Adds `BackupService` behind a check of its callers.
@@ -155,7 +159,7 @@ impl Services {
     pub(super) fn add_to(
         self,
         (routes, direct): (Routes, &mut DirectMethods),
-        intake: Arc<Intake<RouterStateMachine>>,
+        commands: Commands,
         closing: Option<watch::Receiver<bool>>,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
@@ -171,7 +175,7 @@ impl Services {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             lists: Lists::new(in_use),
             node: self.node,
-            intake,
+            commands,
             closing,
             overload: self.overload,
             level_in_use: Arc::default(),

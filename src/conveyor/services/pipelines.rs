@@ -7,8 +7,8 @@ use std::time::Duration;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use crate::conveyor::api::propose::Sender;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, Role, StatusResponse};
@@ -102,11 +102,10 @@ impl Pipelines {
     /// Proposes commands in order, up to the first that is rejected. Returns the last version that they state.
     async fn all(
         &self,
-        origin: &Origin,
         commands: impl IntoIterator<Item = RouterCommand>,
-        deadline: Deadline,
+        sender: &Sender,
     ) -> Result<Result<Option<u64>, Rejection>, Status> {
-        let outputs = self.calls.propose_audited(origin, commands, deadline).await?;
+        let outputs = self.calls.propose_audited(commands, sender).await?;
         let version = |output| match output {
             CommandOutput::Pipeline { version } => Some(version),
             _ => None,
@@ -123,12 +122,7 @@ impl Pipelines {
     }
 
     /// Creates or replaces a pipeline, and returns its version.
-    async fn put_pipeline(
-        &self,
-        origin: &Origin,
-        config: PipelineConfig,
-        deadline: Deadline,
-    ) -> Result<Result<u64, Rejection>, Status> {
+    async fn put_pipeline(&self, config: PipelineConfig, sender: &Sender) -> Result<Result<u64, Rejection>, Status> {
         check_stages(&config.stages)?;
         let id = config.id.clone();
         let name = config.name.clone();
@@ -136,7 +130,7 @@ impl Pipelines {
         let config = encoded(config);
 
         loop {
-            let old = self.current(&id, deadline).await?;
+            let old = self.current(&id, sender.deadline).await?;
             let change = match &old {
                 None => Some(RouterCommand::CreatePipeline {
                     pipeline_id: id.clone(),
@@ -155,26 +149,20 @@ impl Pipelines {
             // A version that is to be disabled never runs, not even between two commands.
             let commands = if enabled { [change, switched] } else { [switched, change] };
             let commands = commands.into_iter().flatten();
-            match self.all(origin, commands, deadline).await? {
+            match self.all(commands, sender).await? {
                 // Another caller came between the read and the command.
-                Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. }) if !deadline.passed() => {}
+                Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. }) if !sender.deadline.passed() => {}
                 done => return Ok(done.map(|new| new.or(old.map(|old| old.version)).unwrap_or(0))),
             }
         }
     }
 
     /// Enables or disables a pipeline. Returns why not, or an empty text.
-    async fn set_enabled(
-        &self,
-        origin: &Origin,
-        id: String,
-        enabled: bool,
-        deadline: Deadline,
-    ) -> Result<String, Status> {
-        let rejection = match self.current(&id, deadline).await? {
+    async fn set_enabled(&self, id: String, enabled: bool, sender: &Sender) -> Result<String, Status> {
+        let rejection = match self.current(&id, sender.deadline).await? {
             None => Some(Rejection::NotFound { kind: "pipeline", id }),
             Some(old) if old.enabled == enabled => None,
-            Some(_) => self.all(origin, [switch(id, enabled)], deadline).await?.err(),
+            Some(_) => self.all([switch(id, enabled)], sender).await?.err(),
         };
         Ok(text(rejection))
     }
@@ -218,11 +206,10 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<CreatePipelineRequest>,
     ) -> Result<Response<CreatePipelineResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let config = request.into_inner().config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
-        let done = self.put_pipeline(&origin, config, deadline).await?;
+        let done = self.put_pipeline(config, sender).await?;
         Ok(Response::new(CreatePipelineResponse { success: done.is_ok(), pipeline_id, error: text(done.err()) }))
     }
 
@@ -230,12 +217,11 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<UpdatePipelineRequest>,
     ) -> Result<Response<UpdatePipelineResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let UpdatePipelineRequest { pipeline_id, config } = request.into_inner();
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let config = PipelineConfig { id: pipeline_id, ..config };
-        let done = self.put_pipeline(&origin, config, deadline).await?;
+        let done = self.put_pipeline(config, sender).await?;
         Ok(Response::new(UpdatePipelineResponse {
             success: done.is_ok(),
             version: *done.as_ref().unwrap_or(&0),
@@ -247,8 +233,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DeletePipelineRequest>,
     ) -> Result<Response<DeletePipelineResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
 
@@ -260,7 +245,7 @@ impl RouterAdmin for Pipelines {
             None if !pipeline_id.is_empty() && state.view.sidecars_of(&pipeline_id).next().is_none() => String::new(),
             _ => {
                 let delete = RouterCommand::DeletePipeline { pipeline_id };
-                text(self.all(&origin, [delete], deadline).await?.err())
+                text(self.all([delete], sender).await?.err())
             }
         };
         Ok(Response::new(DeletePipelineResponse { success: error.is_empty(), error }))
@@ -291,9 +276,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<EnablePipelineRequest>,
     ) -> Result<Response<EnablePipelineResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
-        let error = self.set_enabled(&origin, request.into_inner().pipeline_id, true, deadline).await?;
+        let sender = &self.calls.sender(&request)?;
+        let error = self.set_enabled(request.into_inner().pipeline_id, true, sender).await?;
         Ok(Response::new(EnablePipelineResponse { success: error.is_empty(), error }))
     }
 
@@ -301,9 +285,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DisablePipelineRequest>,
     ) -> Result<Response<DisablePipelineResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
-        let error = self.set_enabled(&origin, request.into_inner().pipeline_id, false, deadline).await?;
+        let sender = &self.calls.sender(&request)?;
+        let error = self.set_enabled(request.into_inner().pipeline_id, false, sender).await?;
         Ok(Response::new(DisablePipelineResponse { success: error.is_empty(), pending_records: 0, error }))
     }
 

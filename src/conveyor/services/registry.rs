@@ -16,8 +16,6 @@ use crate::conveyor::description::SIDECAR_LABEL;
 use crate::conveyor::partitions::{held, is_ours};
 use crate::conveyor::told::is_any_registration;
 use crate::conveyor::watched::Watched;
-use crate::grpc::deadline::Deadline;
-use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::node::RaftNode;
 use crate::proto::conveyor_etl::common::{ServiceIdentity, ServiceType};
@@ -91,14 +89,14 @@ fn endpoints(
 #[tonic::async_trait]
 impl ServiceRegistry for Registry {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let request = request.into_inner();
         let identity = request.identity.ok_or_else(|| invalid("identity", "is missing"))?;
         let endpoint = request.endpoint.ok_or_else(|| invalid("endpoint", "is missing"))?;
         let lease = milliseconds(request.heartbeat_interval).unwrap_or(0).saturating_mul(3);
         let lease = lease.clamp(DEFAULT_LEASE_MS.into(), MAX_LEASE_MS.into());
 
-        self.calls.level3(deadline).await?;
+        self.calls.level3(sender.deadline).await?;
         // A pod's successor has the same id, and may have the same address.
         let registration_id = getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
         let mut labels = labels(&identity, &endpoint, request.metadata.unwrap_or_default());
@@ -119,7 +117,7 @@ impl ServiceRegistry for Registry {
             service_id: identity.service_id,
         };
 
-        let output = self.calls.apply(command, deadline).await?;
+        let output = self.calls.apply(command, sender).await?;
         let (lease_ms, revision) = match output {
             CommandOutput::ServiceRegistered { lease_ms, revision, .. } => (lease_ms, revision),
             _ => (DEFAULT_LEASE_MS, 0),
@@ -134,17 +132,16 @@ impl ServiceRegistry for Registry {
     }
 
     async fn deregister(&self, request: Request<DeregisterRequest>) -> Result<Response<DeregisterResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
         let command = if is_any_registration(&service_id, &registration_id) {
             RouterCommand::DeregisterService { service_id }
         } else {
-            self.calls.await_level2(deadline).await?;
+            self.calls.await_level2(sender.deadline).await?;
             RouterCommand::EndRegistration { service_id, registration_id }
         };
-        self.calls.propose_audited(&origin, [command], deadline).await?.map_err(|rejection| refused(&rejection))?;
+        self.calls.propose_audited([command], sender).await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(DeregisterResponse { success: true, pending_records: 0 }))
     }
 
@@ -154,7 +151,8 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<Streaming<HeartbeatRequest>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
-        let stream = HeartbeatStream::new(self.calls.clone(), Arc::clone(&self.listeners));
+        let stream =
+            HeartbeatStream::new(self.calls.clone(), self.calls.sender(&request)?, Arc::clone(&self.listeners));
         Ok(Response::new(stream.start(request.into_inner())))
     }
 
@@ -190,17 +188,17 @@ impl ServiceRegistry for Registry {
     }
 
     async fn join_group(&self, request: Request<JoinGroupRequest>) -> Result<Response<JoinGroupResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let request = request.into_inner();
         let service_id = request.service_id.clone();
         let group_id = request.group_id.clone();
         let stage_id = request.stage_id;
 
-        if !self.calls.level3(deadline).await? {
-            self.calls.await_level2(deadline).await?;
+        if !self.calls.level3(sender.deadline).await? {
+            self.calls.await_level2(sender.deadline).await?;
         }
         let command = RouterCommand::EnterGroup { service_id, group_id, stage_id };
-        let joined = self.calls.apply(command, deadline).await?;
+        let joined = self.calls.apply(command, sender).await?;
         let CommandOutput::GroupJoined { generation, partitions, .. } = joined else {
             return Err(Status::internal("a join was answered like another command"));
         };
@@ -209,7 +207,7 @@ impl ServiceRegistry for Registry {
             let service = &request.service_id;
             let group = &request.group_id;
             let assigned = assigned(&self.calls.node, service, group, generation);
-            let assigned = tokio::time::timeout(deadline.left(), assigned).await;
+            let assigned = tokio::time::timeout(sender.deadline.left(), assigned).await;
             // `partitions` includes revoked ones, which the member must not take up again.
             assigned.ok().flatten().unwrap_or((generation, Vec::new()))
         } else {
@@ -219,11 +217,10 @@ impl ServiceRegistry for Registry {
     }
 
     async fn leave_group(&self, request: Request<LeaveGroupRequest>) -> Result<Response<LeaveGroupResponse>, Status> {
-        let origin = Origin::of(&request);
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let request = request.into_inner();
         let command = RouterCommand::LeaveGroup { service_id: request.service_id, group_id: request.group_id };
-        self.calls.propose_audited(&origin, [command], deadline).await?.map_err(|rejection| refused(&rejection))?;
+        self.calls.propose_audited([command], sender).await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(LeaveGroupResponse { success: true }))
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::conveyor::api::propose::Sender;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::server::audit::Origin;
 use crate::grpc::services::watch::refused as watch_refused;
 use crate::node::Stale;
 use crate::router::{
@@ -79,15 +79,10 @@ impl Sidecars {
     }
 
     /// Proposes a registration. At the limit of sidecars, a lost one gives way.
-    async fn register(
-        &self,
-        origin: &Origin,
-        command: RouterCommand,
-        deadline: Deadline,
-    ) -> Result<RouterResponse, Status> {
+    async fn register(&self, command: RouterCommand, sender: &Sender) -> Result<RouterResponse, Status> {
         let mut turn = None;
         loop {
-            let response = self.calls.respond(command.clone(), deadline).await?;
+            let response = self.calls.respond(command.clone(), sender).await?;
             if !matches!(
                 &response.outcome,
                 Outcome::Rejected(Rejection::LimitExceeded { which, .. }) if which == "sidecars"
@@ -98,33 +93,28 @@ impl Sidecars {
             if turn.is_none() {
                 turn = Some(self.at_limit.lock().await);
             }
-            let state = self.calls.read_at(response.index, deadline).await?;
+            let state = self.calls.read_at(response.index, sender.deadline).await?;
             let Some(lost) = longest_lost(&state.view, self.lost_us) else {
                 return Ok(response);
             };
 
             let remove = RouterCommand::deregister_sidecar(lost.as_str());
             drop(state);
-            self.respond_audited(origin, remove, deadline).await?;
+            self.respond_audited(remove, sender).await?;
         }
     }
 
     /// Proposes a step by which a registration removes or displaces another sidecar, or ends a drain.
-    async fn respond_audited(
-        &self,
-        origin: &Origin,
-        command: RouterCommand,
-        deadline: Deadline,
-    ) -> Result<RouterResponse, Status> {
-        let mut line = audit::begin(origin, &command);
-        let response = self.calls.respond(command, deadline).await;
+    async fn respond_audited(&self, command: RouterCommand, sender: &Sender) -> Result<RouterResponse, Status> {
+        let mut line = audit::begin(&sender.origin, &command);
+        let response = self.calls.respond(command, sender).await;
         audit::settle(line.as_deref_mut(), &response);
         response
     }
 
     /// Completes the registration at `index`, and waits until the local state has all of it.
-    async fn admit(&self, origin: &Origin, sidecar: &str, index: LogIndex, deadline: Deadline) -> Result<(), Status> {
-        let state = self.calls.read_at(index, deadline).await?;
+    async fn admit(&self, sidecar: &str, index: LogIndex, sender: &Sender) -> Result<(), Status> {
+        let state = self.calls.read_at(index, sender.deadline).await?;
         let commands = after_registration(&state.view, sidecar, self.lost_us);
         drop(state);
         for command in commands {
@@ -132,8 +122,8 @@ impl Sidecars {
                 tracing::warn!(node = self.calls.node.id(), sidecar = ?sidecar_id, displaced_by = ?sidecar,
                     "a sidecar is removed, because another has registered at its endpoint");
             }
-            let index = self.respond_audited(origin, command, deadline).await?.index;
-            self.calls.read_at(index, deadline).await?;
+            let index = self.respond_audited(command, sender).await?.index;
+            self.calls.read_at(index, sender.deadline).await?;
         }
         Ok(())
     }
@@ -302,11 +292,10 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<RegisterSidecarRequest>,
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let call = call_of(&request);
-        let origin = Origin::of(&request);
         let request = request.into_inner();
-        self.use_levels(deadline).await?;
+        self.use_levels(sender.deadline).await?;
 
         let services = request.local_services.into_iter().map(|service| LocalService {
             service_type: service_type(service.service_type()),
@@ -322,7 +311,7 @@ impl SidecarCoordinator for Sidecars {
             lease_ms: SIDECAR_LEASE_MS,
         };
 
-        let response = self.register(&origin, command, deadline).await?;
+        let response = self.register(command, sender).await?;
         let index = response.index;
         let revision = match response.into_result() {
             Ok(CommandOutput::SidecarRegistered { revision, .. }) => revision,
@@ -335,7 +324,7 @@ impl SidecarCoordinator for Sidecars {
             }
         };
 
-        self.admit(&origin, &request.sidecar_id, index, deadline).await?;
+        self.admit(&request.sidecar_id, index, sender).await?;
         Ok(Response::new(RegisterSidecarResponse {
             success: true,
             error: String::new(),
@@ -348,11 +337,11 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<SidecarHeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let sender = &self.calls.sender(&request)?;
         let mut call = call_of(&request);
         let request = request.into_inner();
-        self.use_levels(deadline).await?;
-        self.until_able_to_answer(deadline).await?;
+        self.use_levels(sender.deadline).await?;
+        self.until_able_to_answer(sender.deadline).await?;
 
         let sidecar_id = request.sidecar_id;
         let before = self.last_heard(&sidecar_id).await;
@@ -371,15 +360,15 @@ impl SidecarCoordinator for Sidecars {
             health: health.collect(),
         };
 
-        let response = self.calls.respond(command, deadline).await?;
+        let response = self.calls.respond(command, sender).await?;
         let index = response.index;
         let Ok(CommandOutput::Heartbeat { assignments_revision, expires_at_ms }) = response.into_result() else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
 
-        let mut state = self.state_for(&sidecar_id, index, assignments_revision, deadline).await?;
+        let mut state = self.state_for(&sidecar_id, index, assignments_revision, sender.deadline).await?;
         if before.is_some_and(|(_, heard)| heard != Heard::Lately) {
-            state = Box::pin(self.after_return(state, &sidecar_id, deadline)).await;
+            state = Box::pin(self.after_return(state, &sidecar_id, sender.deadline)).await;
         }
         let Some(sidecar) = state.sidecars.get(sidecar_id.as_str()) else {
             return Ok(Response::new(HeartbeatResponse::default()));
@@ -395,7 +384,7 @@ impl SidecarCoordinator for Sidecars {
 
         if let Some(claim) = claim {
             // If this fails, the next heartbeat tries again.
-            let _ = Box::pin(self.calls.respond(claim, deadline)).await;
+            let _ = Box::pin(self.calls.respond(claim, sender)).await;
         }
         Ok(Response::new(HeartbeatResponse { acknowledged: true, commands }))
     }

@@ -15,6 +15,8 @@ const RECEIVE_BATCH: usize = 1024;
 /// A command of a stream that has passed its checks.
 pub(crate) struct Proposal {
     pub(crate) encoded: Encoded,
+    /// The ID of its session as its caller has named it.
+    pub(crate) named_session: Option<u64>,
     pub(crate) session: Option<InSession>,
     pub(crate) unordered: bool,
     pub(crate) options: ProposeOptions,
@@ -44,16 +46,36 @@ pub(crate) struct Proposals<T> {
     /// How many of them are patient.
     pub(crate) patient: usize,
     last_ticket: u64,
+    /// The session of the last ordered command, as its caller has named it and as its index.
+    last_session: Option<(u64, u64)>,
 }
 
 impl<T> Proposals<T> {
     pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
         let (pipeline, outcomes) = UntypedPipeline::new(node, proposer);
-        Self { pipeline, outcomes, waiting: FxHashMap::default(), bytes: 0, patient: 0, last_ticket: 0 }
+        Self {
+            pipeline,
+            outcomes,
+            waiting: FxHashMap::default(),
+            bytes: 0,
+            patient: 0,
+            last_ticket: 0,
+            last_session: None,
+        }
     }
 
     /// Proposes a command. At a follower this may wait for room to forward it.
     pub(crate) async fn submit(&mut self, call: T, proposal: Proposal) {
+        // After a change of the secret, the ID means another session. The earlier commands may then be refused as
+        // expired, which does not stop a stream, and a batch would have a gap.
+        if let Some((named, at)) = proposal.named_session.zip(proposal.session).filter(|_| !proposal.unordered)
+            && let Some((last_named, last_index)) = self.last_session.replace((named, at.session))
+            && last_named == named
+            && last_index != at.session
+        {
+            self.pipeline.abort();
+        }
+
         self.last_ticket += 1;
         let waiting = Waiting { call, bytes: proposal.bytes, is_patient: deadline_class(proposal.options) > 1 };
         self.bytes += waiting.bytes;
@@ -107,6 +129,7 @@ mod tests {
         for (times, patient) in [(1, 0), (2, 1), (1, 1)] {
             let proposal = Proposal {
                 encoded: (0, node.encode(None, &RouterCommand::Noop)),
+                named_session: None,
                 session: None,
                 unordered: false,
                 options: ProposeOptions { deadline: Some(times * deadline::DEFAULT), forward: false },

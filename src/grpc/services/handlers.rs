@@ -208,11 +208,17 @@ impl Handlers {
         Ok((kind, payload))
     }
 
-    fn stamp(&self, caller: &Caller, command: &mut dyn Any) -> Result<(), String> {
+    /// Whether the host has rules that see each command.
+    #[cfg(feature = "router")]
+    pub(crate) fn has_rules(&self) -> bool {
+        !self.stamps.is_empty() || !self.checks.is_empty()
+    }
+
+    pub(crate) fn stamp(&self, caller: &Caller, command: &mut dyn Any) -> Result<(), String> {
         ask_host("stamp", || self.stamps.iter().try_for_each(|stamp| stamp(caller, command)))
     }
 
-    fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
+    pub(crate) fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
         ask_host("authorize", || self.checks.iter().try_for_each(|check| check(caller, command)))
     }
 

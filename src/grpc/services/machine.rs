@@ -1,4 +1,6 @@
 //! The services `Machine` and `MachineCommands`: commands and queries of any state machine, as bytes.
+//!
+//! A state machine with gRPC services of its own converts their calls, and has them served here too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,7 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::grpc::intake::{Encoded, Handling, Intake};
 use crate::node::panics::guarded;
 use crate::node::proposal::pipeline_reply::IndexedOutcome;
-use crate::node::{AnyNode, InSession, Untyped};
+use crate::node::{AnyNode, InSession};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
@@ -22,13 +24,15 @@ use super::consistency::Wanted;
 use super::handlers::{Accepted, ClientCommand, Handlers, Origin, Refusal};
 use super::queries::Queries;
 use super::sessions;
+use crate::config::limits::SESSION_IDLE_US;
 use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
+use crate::grpc::{POOLED, founding};
+use crate::state_machine::CommandError;
 use crate::types::Limit;
 
 /// The longest delay that a client hears of, which is a day. It has to add the delay to its clock.
@@ -41,30 +45,51 @@ pub(crate) const SUBMIT: &str = "/conveyor.raft.v1.MachineCommands/Submit";
 
 pub(crate) struct MachineService {
     pub(super) node: AnyNode,
-    intake: Arc<Intake<Untyped>>,
-    pub(super) roles: Roles,
-    pub(super) handlers: Handlers,
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) roles: Roles,
+    pub(crate) handlers: Handlers,
     pub(super) queries: Arc<Queries>,
     /// A version that the cluster has reached. Versions never fall, so commands up to it need no check.
     reached: AtomicU32,
 }
 
 impl MachineService {
-    pub(crate) fn new(intake: Arc<Intake<Untyped>>, roles: Roles, handlers: Handlers) -> Self {
-        let node = intake.node.clone();
-        Self {
+    pub(crate) fn new(node: AnyNode, roles: Roles, handlers: Handlers) -> Arc<Self> {
+        Arc::new(Self {
             queries: Queries::new(node.clone(), handlers.clone()),
+            intake: Intake::new(node.clone()),
             node,
-            intake,
             roles,
             handlers,
             reached: AtomicU32::new(1),
+        })
+    }
+
+    /// Admits a writer to a unary call, which names this session.
+    pub(crate) async fn admit<T: Sync>(
+        &self,
+        request: &Request<T>,
+        session: Option<u64>,
+    ) -> Result<(Caller, Deadline), Status> {
+        let caller = self.roles.caller(request, Role::Writer)?;
+        let deadline = Deadline::of(request);
+        if session.is_some() {
+            sessions::check_founding(&self.node, request.metadata())?;
+            self.learn_session(session, deadline).await?;
         }
+        Ok((caller, deadline))
+    }
+
+    /// Admits a writer to a stream of commands.
+    pub(crate) fn admit_stream<T>(&self, request: &Request<T>) -> Result<(Caller, Deadline), Status> {
+        let caller = self.roles.caller(request, Role::Writer)?;
+        sessions::check_founding(&self.node, request.metadata())?;
+        Ok((caller, Deadline::of(request)))
     }
 
     /// Has to precede [`accept`](Self::accept). It waits only while the cluster does not bind sessions yet.
     #[inline]
-    pub(super) async fn learn_session(&self, id: Option<u64>, deadline: Deadline) -> Result<(), Status> {
+    pub(crate) async fn learn_session(&self, id: Option<u64>, deadline: Deadline) -> Result<(), Status> {
         match (&self.handlers.session_ids, id) {
             (Some(ids), Some(id)) => ids.learn(&self.node, id, deadline).await,
             _ => Ok(()),
@@ -92,12 +117,18 @@ impl MachineService {
         named: Option<proto::InSession>,
         deadline: Deadline,
     ) -> Result<Option<InSession>, Status> {
-        let mut session =
-            sessions::position(named).map_err(|error| sessions::failed(&self.node, error.into(), deadline))?;
-        if let Some(at) = &mut session {
-            self.resolve_session(caller, &mut at.session);
-        }
-        Ok(session)
+        self.resolve(caller, named).map_err(|error| sessions::failed(&self.node, error.into(), deadline))
+    }
+
+    /// As [`position`](Self::position), for a route that reports an invalid command in a form of its own.
+    #[inline]
+    pub(crate) fn resolve(
+        &self,
+        caller: &Caller,
+        named: Option<proto::InSession>,
+    ) -> Result<Option<InSession>, CommandError> {
+        let named = sessions::position(named)?;
+        Ok(named.map(|at| InSession { session: self.session_of(caller, at.session), ..at }))
     }
 
     /// Checks a command that needs this `version`, and whose position is known.
@@ -129,11 +160,9 @@ impl MachineService {
         }
     }
 
-    /// Replaces the ID that a caller has named by the index of the session that it means.
-    fn resolve_session(&self, caller: &Caller, session: &mut u64) {
-        if let Some(ids) = &self.handlers.session_ids {
-            *session = ids.index(&self.node, caller.name(), *session);
-        }
+    /// The index of the session that a caller means by `id`.
+    fn session_of(&self, caller: &Caller, id: u64) -> u64 {
+        self.handlers.session_ids.as_ref().map_or(id, |ids| ids.index(&self.node, caller.name(), id))
     }
 
     /// What the caller of a command gets for its outcome.
@@ -153,13 +182,7 @@ impl MachineService {
         &self,
         request: Request<MachineSubmitRequest>,
     ) -> Result<Response<MachineProposeResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        if let Some(at) = request.get_ref().session {
-            sessions::check_founding(&self.node, request.metadata())?;
-            self.learn_session(Some(at.session), deadline).await?;
-        }
-
+        let (caller, deadline) = self.admit(&request, request.get_ref().session.map(|at| at.session)).await?;
         let origin = Origin::of(request.metadata());
         let request = request.into_inner();
         let (_, encoded) = self.accept(&caller, &request, origin, deadline)?;
@@ -184,30 +207,37 @@ impl MachineCommands for MachineService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let mut opened = sessions::open(&self.node, request).await?;
+        let (caller, deadline) = self.admit(&request, None).await?;
+        let options = sessions::options(deadline, request.get_ref().forward);
+        let opened = match request.metadata().contains_key(POOLED) {
+            true => self.node.open_for_pool(options).await,
+            false => self.node.open_session(options).await,
+        };
+
+        let mut session = opened.map_err(|error| sessions::failed(&self.node, error, deadline))?;
         if let Some(ids) = &self.handlers.session_ids {
-            opened.get_mut().session = ids.id(&self.node, caller.name(), opened.get_ref().session, deadline).await?;
+            session = ids.id(&self.node, caller.name(), session, deadline).await?;
         }
-        Ok(opened)
+        Ok(founding::response(OpenSessionResponse { session }, self.node.founding()))
     }
 
-    async fn keep_alive(&self, mut request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        self.learn_session(Some(request.get_ref().session), Deadline::of(&request)).await?;
-        self.resolve_session(&caller, &mut request.get_mut().session);
-        sessions::keep_alive(&self.node, request).await
+    async fn keep_alive(&self, request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
+        let KeepAliveRequest { session, forward } = *request.get_ref();
+        let (caller, deadline) = self.admit(&request, Some(session)).await?;
+        let kept = self.node.keep_session(self.session_of(&caller, session), sessions::options(deadline, forward));
+        kept.await.map_err(|error| sessions::failed(&self.node, error, deadline))?;
+        Ok(Response::new(KeepAliveResponse { idle_ms: SESSION_IDLE_US / 1000 }))
     }
 
     async fn close_session(
         &self,
-        mut request: Request<CloseSessionRequest>,
+        request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        self.learn_session(Some(request.get_ref().session), Deadline::of(&request)).await?;
-        self.resolve_session(&caller, &mut request.get_mut().session);
-        sessions::close(&self.node, request).await
+        let CloseSessionRequest { session, forward } = *request.get_ref();
+        let (caller, deadline) = self.admit(&request, Some(session)).await?;
+        let closed = self.node.close_session(self.session_of(&caller, session), sessions::options(deadline, forward));
+        closed.await.map_err(|error| sessions::failed(&self.node, error, deadline))?;
+        Ok(Response::new(CloseSessionResponse {}))
     }
 }
 

@@ -37,7 +37,7 @@ use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{READ_STREAM, RUN_STREAM, SUBMIT_STREAM, TAKES_RUNS, WATCH_AFTER_KEY, WATCH_STREAM, founding};
 use crate::proto::{MachineSubmitRequest, ReadAt, SubmitItem, machine_streams_server};
-use crate::types::{Incarnation, LogIndex};
+use crate::types::Incarnation;
 
 #[derive(Clone)]
 pub(crate) struct MachineStreams(Arc<Shared>);
@@ -63,18 +63,15 @@ impl MachineStreams {
 
     fn submit(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
         let machine = &self.0.machine;
-        let caller = machine.roles.caller(&request, Role::Writer)?;
-        sessions::check_founding(&machine.node, request.metadata())?;
+        let (caller, deadline) = machine.admit_stream(&request)?;
         let origin = Origin::of(request.metadata());
-        let proposer = Deadline::of(&request).proposer();
         let inbox = request.into_inner();
         let commands = CommandStream {
             inbox: inbox.clone(),
             shared: Arc::clone(&self.0),
             caller,
             origin,
-            proposals: Proposals::new(machine.node.clone(), proposer),
-            last_session: None,
+            proposals: Proposals::new(machine.node.clone(), deadline.proposer()),
             has_refused: false,
         };
         let mut response = self.0.streams.open(commands, inbox)?;
@@ -84,11 +81,9 @@ impl MachineStreams {
 
     fn submit_runs(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
         let machine = &self.0.machine;
-        let caller = machine.roles.caller(&request, Role::Writer)?;
-        sessions::check_founding(&machine.node, request.metadata())?;
-        let proposer = Deadline::of(&request).proposer();
+        let (caller, deadline) = machine.admit_stream(&request)?;
         let inbox = request.into_inner();
-        self.0.streams.open(RunStream::new(Arc::clone(&self.0), inbox.clone(), caller, proposer), inbox)
+        self.0.streams.open(RunStream::new(Arc::clone(&self.0), inbox.clone(), caller, deadline.proposer()), inbox)
     }
 
     fn read(&self, request: Request<Inbox>) -> Result<Response<OutcomeMessages>, Status> {
@@ -159,8 +154,6 @@ struct CommandStream {
     caller: Caller,
     origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
-    /// The session of the last ordered command, as its caller has named it and as its index.
-    last_session: Option<(u64, LogIndex)>,
     /// Whether an ordered command has failed its checks, so that no later one is appended.
     has_refused: bool,
 }
@@ -168,7 +161,7 @@ struct CommandStream {
 impl CommandStream {
     /// Makes the checks of the unary call. `own_founding` is that of this node's cluster.
     fn accept(
-        &mut self,
+        &self,
         item: SubmitItem,
         bytes: usize,
         deadline: Deadline,
@@ -200,18 +193,9 @@ impl CommandStream {
         };
         let (session, encoded) = machine.accept(&self.caller, &request, self.origin, deadline)?;
 
-        // After a change of the secret, the ID means another session. The earlier commands may then be refused as
-        // expired, which does not stop a stream, and a batch would have a gap.
-        if let Some((named, at)) = request.session.zip(session).filter(|_| !item.unordered)
-            && let Some((last_named, last_index)) = self.last_session.replace((named.session, at.session))
-            && last_named == named.session
-            && last_index != at.session
-        {
-            self.proposals.note_refusal(false);
-        }
-
         Ok(Proposal {
             encoded,
+            named_session: request.session.map(|at| at.session),
             session,
             unordered: item.unordered,
             options: sessions::options(deadline, item.forward),

@@ -63,6 +63,18 @@ macro_rules! borrowed {
                 })
             }
         }
+
+        impl From<FrequentCommand<'_>> for RouterCommand {
+            fn from(command: FrequentCommand<'_>) -> Self {
+                match command {
+                    $(FrequentCommand::$name { $($id,)* $($optional,)* $($other),* } => Self::$name {
+                        $($id: $id.to_owned(),)*
+                        $($optional: $optional.map(str::to_owned),)*
+                        $($other,)*
+                    },)*
+                }
+            }
+        }
     };
 }
 

@@ -98,7 +98,7 @@ impl crate::router::RouterState {
         }
     }
 
-    pub(crate) fn has_source_of(&self, command: FrequentCommand<'_>) -> bool {
+    fn has_source_of(&self, command: FrequentCommand<'_>) -> bool {
         use FrequentCommand as C;
         match command {
             C::RenewLease { .. } => false,
