@@ -99,11 +99,11 @@ pub(super) fn compare<C: Serialize>(command: &C, decoded: &C) -> io::Result<()> 
     why.map_or(Ok(()), |why| Err(io::Error::other(why)))
 }
 
-/// Whether a value has a `Some` that is written as nil.
-pub(super) fn has_some_nil(value: &impl Serialize) -> bool {
-    let mut is_found = false;
-    each_form(value, |form, _| is_found |= form == Form::SomeNil);
-    is_found
+/// How often a value has a `Some` that is written as nil.
+pub(super) fn count_some_nils(value: &impl Serialize) -> usize {
+    let mut count = 0;
+    each_form(value, |form, _| count += usize::from(form == Form::SomeNil));
+    count
 }
 
 /// How often a value has a `None` directly within a `Some`.

@@ -15,7 +15,7 @@ use serde::de::{self, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAcc
 use serde::{Deserializer, Serialize, Serializer, forward_to_deserialize_any, ser};
 
 use super::losses::with_value;
-use super::lossy_forms::{count_some_nones, has_some_nil};
+use super::lossy_forms::{count_some_nils, count_some_nones};
 use super::{Frozen, STATE_DEPTH, SerdeState, read_with, write};
 
 /// The first byte of a state with marks, and the type of their extension. No value begins with it.
@@ -55,7 +55,7 @@ pub(crate) fn without_nil_marks(frozen: Box<dyn Frozen>) -> Box<dyn Frozen> {
 }
 
 pub(super) fn write_state(state: &impl Serialize, mut out: impl Write) -> io::Result<()> {
-    if OMITS_MARKS.get() || !has_some_nil(state) {
+    if OMITS_MARKS.get() || count_some_nils(state) == 0 {
         return write(state, out);
     }
     out.write_all(&[UNUSED])?;
@@ -79,6 +79,9 @@ pub(super) enum Marks {
     WithoutOuterSomeInBuffers,
     /// Every `None` does, for a patch whose inner `Option` is wrapped.
     WithoutOuterSome,
+    /// Every mark is a plain nil, for a type that adds the `Some` around a value which takes none, such as a unit
+    /// variant of an `untagged` enum. This fails unless the type puts all of them back.
+    WithoutAnySome,
 }
 
 /// Also fails if the state lacks a stored `Some(None)`, since another way to read [`Marks`] may keep it.
@@ -86,34 +89,43 @@ pub(super) fn read_stream<'de, S>(seed: S, stream: impl BufRead + 'de) -> io::Re
 where
     S: DeserializeSeed<'de, Value: Serialize>,
 {
-    let (state, nones) = read(seed, Box::new(stream), None, Marks::Exact)?;
+    let (state, Met { nones, .. }) = read(seed, Box::new(stream), None, Marks::Exact)?;
     if nones > 0 && count_some_nones(&state) < nones {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "a stored `Some(None)` is read as another value"));
     }
     Ok(state)
 }
 
-pub(super) fn read_slice<'de, S: DeserializeSeed<'de>>(
-    seed: S,
-    bytes: &'de [u8],
-    marks: Marks,
-) -> io::Result<S::Value> {
-    read(seed, Box::new(bytes), Some(bytes), marks).map(|(state, _)| state)
+pub(super) fn read_slice<'de, S>(seed: S, bytes: &'de [u8], marks: Marks) -> io::Result<S::Value>
+where
+    S: DeserializeSeed<'de, Value: Serialize>,
+{
+    let (state, Met { somes, .. }) = read(seed, Box::new(bytes), Some(bytes), marks)?;
+    if marks == Marks::WithoutAnySome && count_some_nils(&state) < somes {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a stored `Some` is read as `None`"));
+    }
+    Ok(state)
 }
 
-/// Returns the state, and the number of its marks that stand for a `None`.
+/// What the marks that have been read stand for.
+#[derive(Clone, Copy, Default)]
+struct Met {
+    nones: usize,
+    somes: usize,
+}
+
 fn read<'de, S: DeserializeSeed<'de>>(
     seed: S,
     from: Box<dyn BufRead + 'de>,
     whole: Option<&'de [u8]>,
     marks: Marks,
-) -> io::Result<(S::Value, usize)> {
+) -> io::Result<(S::Value, Met)> {
     let from = RefCell::new(from);
-    let input = Input { from, whole, marks, position: Cell::new(0), latest: Cell::new(0), nones: Cell::new(0) };
+    let input = Input { from, whole, marks, position: Cell::new(0), latest: Cell::new(0), met: Cell::default() };
     (&input).read_exact(&mut [UNUSED])?;
     let decoder = rmp_serde::Deserializer::new(&input).with_human_readable();
     let state = read_with(input.unmarking(seed), decoder, STATE_DEPTH)?;
-    Ok((state, input.nones.get()))
+    Ok((state, input.met.get()))
 }
 
 /// The rest of a type's name, if it is an `Option`.
@@ -267,8 +279,7 @@ struct Input<'de> {
     position: Cell<usize>,
     /// The byte before that position.
     latest: Cell<u8>,
-    /// The marks so far that stand for a `None`.
-    nones: Cell<usize>,
+    met: Cell<Met>,
 }
 
 impl Read for &Input<'_> {
@@ -301,11 +312,16 @@ impl<'de> Input<'de> {
     ) -> Result<Nil<D::Error>, D::Error> {
         decoder.deserialize_ignored_any(IgnoredAny)?;
         let mark = self.latest.get();
-        self.nones.update(|nones| nones + usize::from(mark & IS_NONE != 0));
+        self.met.update(|met| Met {
+            nones: met.nones + usize::from(mark & IS_NONE != 0),
+            somes: met.somes + usize::from(mark & SOMES),
+        });
+
         let is_patch = match self.marks {
             Marks::Exact => false,
             Marks::WithoutOuterSomeInBuffers => is_buffered,
             Marks::WithoutOuterSome => true,
+            Marks::WithoutAnySome => return Ok(Nil::within(0)),
         };
         let adds_outer_some = (is_single && mark & IS_NESTED != 0) || (is_patch && mark & IS_NONE != 0);
         Ok(Nil::within((mark & SOMES).saturating_sub(adds_outer_some.into())))

@@ -100,7 +100,7 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     from.read_to_end(&mut bytes).map_err(unread)?;
     // Each of these states is dropped before the next one is decoded.
     let kept = |marks| read_whole::<T>(&bytes, marks, &mut Tracker::default()).ok().as_ref().map(count_some_nones);
-    let ways = [Marks::Exact, Marks::WithoutOuterSomeInBuffers, Marks::WithoutOuterSome];
+    let ways = [Marks::Exact, Marks::WithoutOuterSomeInBuffers, Marks::WithoutOuterSome, Marks::WithoutAnySome];
     let ways = ways.into_iter().filter(|_| nil_marks::is_marked(&bytes));
     let marks = ways.min_by_key(|marks| Reverse(kept(*marks))).unwrap_or(Marks::Exact);
 
@@ -109,7 +109,7 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     unless_lost(state, lost)
 }
 
-fn read_whole<T: DeserializeOwned>(bytes: &[u8], marks: Marks, tracker: &mut Tracker) -> io::Result<T> {
+fn read_whole<T: Serialize + DeserializeOwned>(bytes: &[u8], marks: Marks, tracker: &mut Tracker) -> io::Result<T> {
     if nil_marks::is_marked(bytes) {
         return nil_marks::read_slice(tracker.follow(PhantomData::<T>), bytes, marks);
     }

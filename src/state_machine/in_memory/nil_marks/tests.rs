@@ -179,6 +179,21 @@ fn a_plain_some_none_in_a_buffer_and_a_patch_with_a_wrapped_option_read_back() {
 }
 
 #[test]
+fn a_unit_whose_field_adds_its_some_reads_back() {
+    stored! {
+        #[serde(untagged)]
+        enum Id { Null, Number(u8) }
+    }
+
+    let patch = Cleared { field: Some(None::<u8>) };
+    assert_reads_back_in_each_form((Cleared { field: Some(Id::Null) }, Cleared { field: Some(Id::Number(1)) }, patch));
+    assert_reads_back_in_each_form(Cleared { field: Some(()) });
+
+    let beside_a_plain_one = snapshot((Cleared { field: Some(Id::Null) }, Some(())));
+    restored::<(Cleared<Id>, Option<()>)>(&beside_a_plain_one).expect_err("it would lose a `Some`");
+}
+
+#[test]
 fn a_state_with_marks_is_checked_for_lost_values_and_may_change_its_types() {
     stored! { struct Renamed { other: Option<u8> } }
 
