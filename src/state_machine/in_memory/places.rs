@@ -13,6 +13,8 @@ use super::fingerprint::is_constant;
 use super::to_bytes;
 
 const NIL: u8 = 0xc0;
+/// The marker of a map whose length has four bytes.
+const MAP_32: u8 = 0xdf;
 
 /// An entry of a map whose key is a string.
 pub(super) struct Field<'a> {
@@ -22,11 +24,25 @@ pub(super) struct Field<'a> {
     pub(super) keys: u64,
     /// The input from the start of the field's value on.
     pub(super) from_value: &'a [u8],
+    /// The same from the start of its map on, and from that map's first key on.
+    from_map: &'a [u8],
+    from_entries: &'a [u8],
+    entries: u32,
 }
 
 impl Field<'_> {
     pub(super) fn is_nil(&self) -> bool {
         self.from_value.first() == Some(&NIL)
+    }
+
+    /// The `input` that has this field, with a second copy of the field in its map.
+    pub(super) fn repeated_in(&self, input: &[u8]) -> Option<Vec<u8>> {
+        let before = &input[..input.len() - self.from_map.len()];
+        let entries = self.entries.checked_add(1)?.to_be_bytes();
+        let name = to_bytes(&self.name).ok()?;
+        let mut rest = self.from_value;
+        let value = take_value(&mut rest)?;
+        Some([before, &[MAP_32], &entries, &name, value, self.from_entries].concat())
     }
 }
 
@@ -65,7 +81,8 @@ fn visit_parts<'a>(
     path: &mut Vec<Field<'a>>,
     visit: &mut dyn FnMut(&[Field<'a>], Part),
 ) -> Option<()> {
-    let (&marker, body) = rest.split_first()?;
+    let from_map = *rest;
+    let (&marker, body) = from_map.split_first()?;
     // The markers of maps and arrays, which are followed by a length of 0, 2 or 4 bytes.
     let (length, items) = match marker {
         0x80..=0x9f => (&[marker & 0x0f][..], body),
@@ -91,7 +108,7 @@ fn visit_parts<'a>(
         let keys = xxh3_64_with_seed(key, keys);
         let outer = path.len();
         if let Ok(name) = rmp_serde::from_slice(key) {
-            path.push(Field { name, place, keys, from_value: rest });
+            path.push(Field { name, place, keys, from_value: rest, from_map, from_entries: items, entries: length });
             visit(path, Part::Field);
         }
         visit_parts(rest, place, keys, path, visit)?;

@@ -230,6 +230,8 @@ impl<'a, R: Serialize + DeserializeOwned> Comparison<'a, R> {
                 && !self.tags.contains(&field.keys)
                 && self.is_ignored(field)
                 && COMMON_VALUES.iter().all(|value| self.is_same_with(field, value))
+                // A type that takes its default for all these values still refuses a repeated field that it reads.
+                && field.repeated_in(self.sent).is_some_and(|repeated| self.is_same_as(&repeated))
             {
                 let outermost = path.partition_point(|field| !self.is_ignored(field)).min(depth);
                 lost = Some((joined(&path[..=outermost]), self.is_own(&path[outermost])));
@@ -248,7 +250,11 @@ impl<'a, R: Serialize + DeserializeOwned> Comparison<'a, R> {
         let before = &self.sent[..self.sent.len() - field.from_value.len()];
         let mut after = field.from_value;
         take_value(&mut after);
-        let changed = read::<R>(&[before, value, after].concat(), COMMAND_DEPTH);
+        self.is_same_as(&[before, value, after].concat())
+    }
+
+    fn is_same_as(&self, other: &[u8]) -> bool {
+        let changed = read::<R>(other, COMMAND_DEPTH);
         let original = || *self.hash.get_or_init(|| fingerprint::exact(self.request));
         changed.is_ok_and(|changed| fingerprint::exact(&changed) == original())
     }

@@ -1,7 +1,9 @@
 //! Which fields of a command or a query are refused.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
@@ -284,6 +286,25 @@ fn conversions_aliases_and_the_order_of_sets_lose_nothing() {
         assert_in_each_form::<Converted>(rule, &sent, None);
         // Within `flatten`, this cannot be told from an invalid value that makes serde drop a flattened `Option`.
         assert_eq!(verdict(read_command::<Tagged<Converted>>, rule, &json!({ "type": "One", "lenient": 0 })), Ok(()));
+    }
+}
+
+#[test]
+fn a_field_that_takes_its_default_for_an_invalid_value_is_read() {
+    commands! {
+        struct Host {
+            #[serde(deserialize_with = "if_valid")]
+            address: Option<IpAddr>,
+        }
+        #[serde(untagged)]
+        enum Address { Valid(IpAddr), #[serde(skip_serializing)] Invalid(IgnoredAny) }
+    }
+    fn if_valid<'de, D: Deserializer<'de>>(decoder: D) -> Result<Option<IpAddr>, D::Error> {
+        Ok(if let Address::Valid(address) = Address::deserialize(decoder)? { Some(address) } else { None })
+    }
+
+    for rule in RULES {
+        assert_in_each_form::<Host>(rule, &json!({ "address": "n/a" }), None);
     }
 }
 
