@@ -281,13 +281,10 @@ pub(crate) enum Envelope {
 impl<'a> EntryRef<'a> {
     /// The payload that the entry has in a frame of its own.
     pub(crate) fn whole_payload(&self) -> Cow<'a, [u8]> {
-        let Envelope::Apart(session) = self.envelope else {
-            return Cow::Borrowed(self.payload);
-        };
-        let mut payload = Vec::with_capacity(envelope::LEN + envelope::SESSION_LEN + self.payload.len());
-        envelope::seal(session, &mut payload);
-        payload.extend_from_slice(self.payload);
-        Cow::Owned(payload)
+        match self.envelope {
+            Envelope::InPayload => Cow::Borrowed(self.payload),
+            Envelope::Apart(session) => Cow::Owned(envelope::sealed(session, self.payload)),
+        }
     }
 }
 

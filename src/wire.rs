@@ -13,7 +13,6 @@ mod frame;
 pub mod fuzz;
 mod header;
 mod hello;
-pub(crate) mod joined;
 pub(crate) mod query;
 #[cfg(test)]
 mod tests;
@@ -48,7 +47,7 @@ pub(crate) const MAX_INDEX: LogIndex = 1 << 62;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extensions {
     pub(crate) lz4: bool,
-    /// A forwarded run may be [`joined`].
+    /// A forwarded run may be [joined](crate::types::run::joined).
     pub(crate) joined_runs: bool,
 }
 

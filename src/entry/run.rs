@@ -21,7 +21,7 @@ use super::{
     Chunks, EntryHeader, EntryRef, Envelope, FRAME_HEADER, FrameError, PACKED, RUN, frame_len, frames_in, verify_frame,
 };
 use crate::types::envelope::{self, InSession};
-use crate::types::run::{PREFIX, is_short, push_item, take_item};
+use crate::types::run::{self, PREFIX, is_short, push_item, take_item};
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// The most bytes of a run's payload, also when it is unpacked.
@@ -80,6 +80,23 @@ impl Sealer {
         self.close(id, &open, &mut put);
     }
 
+    /// As [`seal`](Self::seal), for `count` [joined](run::joined) commands. Their bytes are a frame's payload as they
+    /// are. Where that is not allowed, each command gets a frame of its own.
+    pub(crate) fn seal_joined(
+        &mut self,
+        first: LogId,
+        time_us: Micros,
+        (bytes, count): (&Bytes, usize),
+        mut put: impl FnMut(EntryHeader, &[u8]),
+    ) {
+        if let Some(payload) = run::joined(bytes, count).filter(|payload| payload.len() <= self.max_run_bytes) {
+            return self.put_run(first, count as u16, time_us, payload, &mut put);
+        }
+        for (index, payload) in (first.index..).zip(run::singles(bytes, count)) {
+            put(EntryHeader::seal(LogId::new(first.term, index), EntryKind::Command, time_us, &payload), &payload);
+        }
+    }
+
     /// Adds an entry to the open frame, if it continues that and fits.
     #[inline]
     fn join(&mut self, open: &mut Open<'_>, next: Unsealed<'_>) -> bool {
@@ -117,23 +134,33 @@ impl Sealer {
         if open.count == 1 {
             return put(EntryHeader::seal(id, kind, time_us, payload), payload);
         }
-        let (flags, payload) = match self.pack() {
-            Some(len) => (PACKED, &self.packed[..len]),
-            None => (RUN, &self.run[..]),
-        };
-        put(EntryHeader::seal_run(id, (flags, open.count), time_us, payload), payload);
+        let run = std::mem::take(&mut self.run);
+        self.put_run(id, open.count, time_us, &run, put);
+        self.run = run;
     }
 
-    /// Compresses the run. Returns the length of its packed payload, if that saves at least an eighth.
-    fn pack(&mut self) -> Option<usize> {
-        let plain = self.run.len();
+    fn put_run(
+        &mut self,
+        id: LogId,
+        count: u16,
+        time_us: Micros,
+        run: &[u8],
+        put: &mut impl FnMut(EntryHeader, &[u8]),
+    ) {
+        let (flags, payload) = self.pack(run).map_or((RUN, run), |packed| (PACKED, packed));
+        put(EntryHeader::seal_run(id, (flags, count), time_us, payload), payload);
+    }
+
+    /// The packed payload of a run, if that saves at least an eighth.
+    fn pack(&mut self, run: &[u8]) -> Option<&[u8]> {
+        let plain = run.len();
         if !self.packs || plain < SHORTEST_PACKED {
             return None;
         }
         self.packed.resize(PREFIX + get_maximum_output_size(self.max_run_bytes), 0);
         self.packed[..PREFIX].copy_from_slice(&(plain as u16).to_le_bytes());
-        let len = PREFIX + compress_into(&self.run, &mut self.packed[PREFIX..]).ok()?;
-        (len <= plain - plain / 8).then_some(len)
+        let len = PREFIX + compress_into(run, &mut self.packed[PREFIX..]).ok()?;
+        (len <= plain - plain / 8).then_some(&self.packed[..len])
     }
 }
 
@@ -288,9 +315,7 @@ pub(crate) fn cut(frames: &[u8], kept: RangeInclusive<LogIndex>) -> Result<Bytes
     }
 
     let items = &first.items[..first.items.len() - behind.items.len()];
-    let mut payload = Vec::with_capacity(envelope::LEN + envelope::SESSION_LEN + items.len());
-    envelope::seal(first.session, &mut payload);
-    payload.extend_from_slice(items);
+    let payload = envelope::sealed(first.session, items);
     let header = EntryHeader::seal_run(first.id, (RUN, first.left - behind.left), first.time_us, &payload);
     Ok(header.with_payload(&payload))
 }
@@ -381,6 +406,22 @@ mod tests {
         let all = commands([(None, 8); 5]);
         assert_eq!([0, 31, 32].map(|limit| counts(&all, limit)), [vec![1; 5], vec![2, 2, 1], vec![3, 2]]);
         assert_eq!(counts(&commands(vec![(None, 0); 40_000]), usize::MAX), [16_384, 16_384, 7_232]);
+    }
+
+    #[test]
+    fn joined_commands_get_the_frames_that_they_would_get_singly() {
+        let all = in_session(60);
+        let mut packer = run::Packer::new(Some(AT), 0, 0);
+        all.iter().for_each(|entry| packer.push(envelope::split(&entry.payload).expect("an envelope").1));
+        let joined = packer.finish();
+
+        for (max_bytes, packs) in [(0, false), (MAX_BYTES, false), (MAX_BYTES, true)] {
+            let mut sealer = Sealer::default();
+            sealer.allow_runs(max_bytes, packs);
+            let mut bytes: Vec<u8> = Vec::new();
+            sealer.seal_joined(FIRST, 9, (&joined, 60), |header, payload| bytes.extend(header.with_payload(payload)));
+            assert_eq!(bytes, sealed_with(&all, max_bytes, packs));
+        }
     }
 
     #[test]

@@ -236,8 +236,9 @@ impl Forward {
 
     /// Returns its commands one by one.
     pub(crate) fn singles(mut self) -> impl Iterator<Item = Self> {
-        (0..self.reply.count as u64).map(move |nth| Self {
-            payload: run::split_to(&mut self.payload, self.reply.count, 1),
+        let payloads = Vec::from_iter(run::singles(&self.payload, self.reply.count));
+        (0..).zip(payloads).map(move |(nth, payload)| Self {
+            payload,
             line: self.line.map(|line| InLine { place: line.place.saturating_add(nth), ..line }),
             reply: self.reply.split_to(1),
             ..self

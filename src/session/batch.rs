@@ -1,6 +1,7 @@
 //! [`Batch`]: any number of commands, as rounds in sessions of a pool.
 //!
 //! A round has a session to itself and fits into its window. The next one begins once all its commands are applied.
+//! A node needs rounds only for commands that get no response at their first attempt.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -130,6 +131,16 @@ impl<R> Batch<R> {
     /// The session of the next round. The caller takes one from its pool if there is none.
     pub(crate) fn session(&mut self) -> &mut Option<PooledSession> {
         &mut self.progress.session
+    }
+
+    /// Takes the responses of the next commands, which were sent without a round.
+    pub(crate) fn advance(&mut self, responses: Vec<R>, now: Instant) {
+        let progress = &mut self.progress;
+        progress.session.as_mut().expect("they were sent in a session").advance(responses.len());
+        progress.applied += responses.len();
+        progress.unknown = progress.unknown.saturating_sub(responses.len());
+        progress.timeout.renew(now);
+        self.outcomes.extend(responses.into_iter().map(Some));
     }
 
     /// Begins a round with the next `len` commands.

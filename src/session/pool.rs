@@ -1,6 +1,6 @@
 //! The sessions that `propose_once` and `propose_batch` keep, on a node and in the Rust client.
 //!
-//! A session carries one command or one round of a batch at a time, whose first number is also its floor. So the
+//! A session carries one call at a time, whose first open command is also its floor. So the
 //! responses have all of the session's room, and a command whose call was cancelled can no longer be applied once one
 //! of the next call has been.
 
@@ -216,7 +216,7 @@ impl PooledSession {
     }
 
     /// Notes that `count` numbers are about to be sent, from the first one on. One number needs no call.
-    pub(super) fn use_numbers(&mut self, count: usize) {
+    pub(crate) fn use_numbers(&mut self, count: usize) {
         self.session.highest = self.session.highest.max(self.first + count as u64 - 1);
     }
 
@@ -225,14 +225,18 @@ impl PooledSession {
         self.session.renewed = self.lent;
     }
 
+    /// Moves on behind `count` commands that are applied.
+    pub(super) fn advance(&mut self, count: usize) {
+        self.first += count as u64;
+        if count > 0 {
+            self.renew();
+        }
+    }
+
     /// Moves on behind the applied commands of a round. If the cluster has refused the session, the pool forgets it,
     /// and the idle ones too, which are most likely gone as well.
     pub(crate) fn end_round<R, E: AttemptError>(&mut self, round: &Round<R, E>) {
-        let applied = round.applied();
-        self.first += applied as u64;
-        if applied > 0 {
-            self.renew();
-        }
+        self.advance(round.applied());
         if round.has_lost_session() {
             self.is_discarded = true;
             self.turn.pool.take_idle();

@@ -147,31 +147,35 @@ impl<R, E: AttemptError> Round<R, E> {
 
     /// Takes the replies to the commands that were sent last, in their order. One that is missing counts as unknown.
     pub(crate) fn record(&mut self, replies: impl IntoIterator<Item = Result<R, Failure<E>>>) {
-        self.record_after(Vec::new(), replies);
+        self.record_after(false, replies);
     }
 
-    /// As [`record`](Self::record), if the first of those commands have these `responses`.
-    pub(crate) fn record_after(&mut self, responses: Vec<R>, replies: impl IntoIterator<Item = Result<R, Failure<E>>>) {
+    /// Takes the replies to an attempt at all commands that was made before the round began. It `has_progressed` if it
+    /// has applied commands before these.
+    pub(crate) fn record_first(
+        &mut self,
+        has_progressed: bool,
+        replies: impl IntoIterator<Item = Result<R, Failure<E>>>,
+    ) {
+        self.sent = 0..self.len;
+        self.due = Due::IfInTime;
+        self.record_after(has_progressed, replies);
+    }
+
+    fn record_after(&mut self, has_progressed: bool, replies: impl IntoIterator<Item = Result<R, Failure<E>>>) {
         self.awaits_replies = false;
         self.known.reserve(self.sent.end.saturating_sub(self.known.len()));
-        let rest = self.sent.start + responses.len()..self.sent.end;
-        if self.sent.start == self.known.len() {
-            self.known.extend(responses.into_iter().map(Ok));
-        } else {
-            self.sent.clone().zip(responses).for_each(|(nth, response)| self.learn(nth, Ok(response)));
-        }
-
         let mut replies = replies.into_iter();
         let mut unknown = 0;
-        for nth in rest {
+        for nth in self.sent.clone() {
             let reply = replies.next().unwrap_or_else(|| Err(Failure::unanswered()));
             unknown += usize::from(reply.as_ref().is_err_and(|failure| failure.certainty == Certainty::Unknown));
             self.learn(nth, reply);
         }
 
         match self.known.get(self.sent.start).and_then(cure) {
-            Some(Cure::Repeat(pause)) => self.due = Due::After(pause),
-            _ if self.open().start == self.sent.start => {}
+            Some(Cure::Repeat(pause)) if !has_progressed => self.due = Due::After(pause),
+            _ if !has_progressed && self.open().start == self.sent.start => {}
             _ => {
                 self.due = Due::AfterProgress;
                 self.backlog = unknown;

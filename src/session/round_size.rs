@@ -1,66 +1,84 @@
-//! How many commands the rounds of a batch have.
+//! How many commands a batch has in flight.
 //!
 //! Whatever is in flight delays other callers. So a batch begins with few commands, and gets more only as far as the
-//! node allows and its own last round was quick.
+//! node allows and its own commands were applied quickly.
 
 use std::time::Duration;
 
 use crate::config::limits::{SESSION_WINDOW, WIDE_SESSION_WINDOW};
 
-/// The commands of a first round. Every cluster takes this many.
+/// The commands that are sent first. Every cluster takes this many.
 pub(crate) const FIRST_WINDOW: usize = SESSION_WINDOW as usize;
-/// A round beyond the first window has at most this many bytes for each command of its window.
+/// More commands than those have at most this many bytes for each command of their window.
 const COMMAND_BYTES: usize = 64;
-/// A round grows only as far as it would take this long at the last one's rate.
-const LONGEST_ROUND: Duration = Duration::from_millis(100);
+/// A window grows only as far as its commands would take this long at the last ones' rate.
+pub(crate) const LONGEST_ROUND: Duration = Duration::from_millis(100);
 
-/// The window after a round in which `applied` commands `took` this long, if the node has `allowed` that many.
+/// Commands in flight, or the most that may be.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Load {
+    pub(crate) commands: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Load {
+    #[inline]
+    pub(crate) fn and(self, commands: usize, bytes: usize) -> Self {
+        Self { commands: self.commands + commands, bytes: self.bytes + bytes }
+    }
+
+    #[inline]
+    pub(crate) fn fits(self, window: Self) -> bool {
+        let is_short = self.commands <= FIRST_WINDOW || self.bytes <= window.commands * COMMAND_BYTES;
+        self.commands <= window.commands && self.bytes <= window.bytes && is_short
+    }
+}
+
+/// The window after `applied` commands `took` this long, if the node has `allowed` that many.
 pub(crate) fn next_window(applied: usize, took: Duration, allowed: usize) -> usize {
     let quick = applied as u128 * LONGEST_ROUND.as_micros() / took.as_micros().max(1);
     (quick.min(WIDE_SESSION_WINDOW.into()) as usize).min(allowed).max(FIRST_WINDOW)
 }
 
-/// Passes the commands of the next round to `take`, and returns their count. The round ends before one that cannot be
-/// encoded. Only a round of a single command has more than `max_bytes`.
+/// Passes to `take` the commands that fit into the window behind the `open` ones, and returns their count. They end
+/// before one that cannot be encoded. Only a command that is alone may exceed the window.
 ///
 /// # Errors
-/// If the first command cannot be encoded.
+/// If none is open, and the first command cannot be encoded.
 #[inline]
-pub(crate) fn next_round<C, E>(
+pub(crate) fn fill_window<C, E>(
     encoded: impl Iterator<Item = Result<C, E>>,
     len: impl Fn(&C) -> usize,
-    (window, max_bytes): (usize, usize),
+    [open, window]: [Load; 2],
     mut take: impl FnMut(C),
 ) -> Result<usize, E> {
-    let limit = |count| if count < FIRST_WINDOW { max_bytes } else { max_bytes.min(window * COMMAND_BYTES) };
-    let mut count = 0;
-    let mut bytes = 0;
-    for command in encoded.take(window) {
+    let mut load = open;
+    for command in encoded {
         let command = match command {
-            Ok(command) if count == 0 || bytes + len(&command) <= limit(count) => command,
-            Err(error) if count == 0 => return Err(error),
+            Ok(command) if load.commands == 0 || load.and(1, len(&command)).fits(window) => command,
+            Err(error) if load.commands == 0 => return Err(error),
             _ => break,
         };
 
         let last = len(&command);
-        bytes += last;
-        count += 1;
+        load = load.and(1, last);
         take(command);
         // The next command is probably as large, and would be encoded in vain.
-        if bytes + last > limit(count) {
+        if !load.and(1, last).fits(window) {
             break;
         }
     }
-    Ok(count)
+    Ok(load.commands - open.commands)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn round(lens: &[Result<usize, ()>], limits: (usize, usize)) -> Result<usize, ()> {
+    fn round(lens: &[Result<usize, ()>], (commands, bytes): (usize, usize)) -> Result<usize, ()> {
         let mut taken = Vec::new();
-        let count = next_round(lens.iter().copied(), |len| *len, limits, |len| taken.push(Ok(len)))?;
+        let limits = [Load::default(), Load { commands, bytes }];
+        let count = fill_window(lens.iter().copied(), |len| *len, limits, |len| taken.push(Ok(len)))?;
         assert_eq!(taken, lens[..count]);
         Ok(count)
     }
@@ -74,6 +92,15 @@ mod tests {
         assert_eq!(round(&[Ok(5000), Ok(1)], first), Ok(1));
         assert_eq!(round(&[Ok(1), Err(()), Ok(1)], first), Ok(1));
         assert_eq!(round(&[Err(()), Ok(1)], first), Err(()));
+    }
+
+    #[test]
+    fn open_commands_take_their_part_of_the_window_and_put_off_an_error() {
+        let behind = |command: Result<usize, ()>| {
+            let limits = [Load { commands: 6, bytes: 100 }, Load { commands: 10, bytes: 200 }];
+            fill_window(std::iter::repeat(command), |len| *len, limits, drop)
+        };
+        assert_eq!([Ok(1), Ok(50), Ok(101), Err(())].map(behind), [4, 2, 0, 0].map(Ok));
     }
 
     #[test]

@@ -45,12 +45,20 @@ pub(crate) fn seal(session: Option<InSession>, out: &mut Vec<u8>) {
     match session {
         None => out.extend_from_slice(&[VERSION, PLAIN]),
         Some(at) => {
-            out.extend_from_slice(&[VERSION, IN_SESSION]);
-            for word in [at.session, at.seq, at.floor] {
-                out.extend_from_slice(&word.to_le_bytes());
-            }
+            let mut header = [0; LEN + SESSION_LEN];
+            header[..LEN].copy_from_slice(&[VERSION, IN_SESSION]);
+            header[LEN..].copy_from_slice([at.session, at.seq, at.floor].map(u64::to_le_bytes).as_flattened());
+            out.extend_from_slice(&header);
         }
     }
+}
+
+/// The header, followed by `bytes`.
+pub(crate) fn sealed(session: Option<InSession>, bytes: &[u8]) -> Vec<u8> {
+    let mut payload = Vec::with_capacity(LEN + SESSION_LEN + bytes.len());
+    seal(session, &mut payload);
+    payload.extend_from_slice(bytes);
+    payload
 }
 
 /// Splits a payload into its session and the command's bytes. `None` if a newer release wrote it.

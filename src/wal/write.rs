@@ -6,7 +6,7 @@ use super::WriteError;
 use super::io::{Files, Medium};
 use super::log::LogStorage;
 use super::options::{OWN_ENTRIES, RESERVE};
-use crate::entry::{Chunks, EntryBatch, frame_len};
+use crate::entry::{Chunks, EntryBatch, EntryHeader, frame_len};
 use crate::types::{
     EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term, WriteId, run,
 };
@@ -68,8 +68,8 @@ impl NewEntry {
     }
 
     #[inline]
-    fn payloads(&self) -> impl Iterator<Item = &[u8]> {
-        run::items(&self.payload, self.count)
+    fn is_joined(&self) -> bool {
+        run::joined(&self.payload, self.count).is_some()
     }
 }
 
@@ -79,7 +79,9 @@ impl Write<'_> {
         match self.append {
             Append::None => (0, 0),
             Append::Entries { entries, .. } => {
-                let lens = entries.iter().flat_map(|entry| entry.payloads().map(|payload| (entry.kind, payload.len())));
+                let lens = entries
+                    .iter()
+                    .flat_map(|entry| run::single_lens(&entry.payload, entry.count).map(|len| (entry.kind, len)));
                 lens.fold((0, 0), |(sum, max), (kind, len)| {
                     // A cluster cannot do without its own entries, and the reserve holds them whatever the limit is.
                     let is_exempt = kind != EntryKind::Command && len <= MAX_CONFIGURATION;
@@ -237,18 +239,29 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn append_entries(&mut self, term: Term, entries: &[NewEntry]) {
-        let mut time_us = self.last_time_us;
-        let unsealed = entries.iter().flat_map(|entry| {
-            time_us = entry.time_us.max(time_us);
-            let time_us = time_us;
-            entry.payloads().map(move |payload| (entry.kind, time_us, payload))
-        });
-
         let mut sealer = std::mem::take(&mut self.sealer);
-        sealer.seal(LogId::new(term, self.last().index + 1), unsealed, |header, payload| {
-            self.reserve_frame(header.frame_len());
-            self.put_frame(&header, |writer, at| writer.put_frame(at, &zerocopy::transmute!(header), payload));
-        });
+        let mut time_us = self.last_time_us;
+        for part in entries.chunk_by(|one, next| !one.is_joined() && !next.is_joined()) {
+            let first = LogId::new(term, self.last().index + 1);
+            let put = |header: EntryHeader, payload: &[u8]| {
+                self.reserve_frame(header.frame_len());
+                self.put_frame(&header, |writer, at| writer.put_frame(at, &zerocopy::transmute!(header), payload));
+            };
+
+            if let [joined] = part
+                && joined.is_joined()
+            {
+                time_us = joined.time_us.max(time_us);
+                sealer.seal_joined(first, time_us, (&joined.payload, joined.count), put);
+                continue;
+            }
+            let unsealed = part.iter().flat_map(|entry| {
+                time_us = entry.time_us.max(time_us);
+                let time_us = time_us;
+                run::items(&entry.payload, entry.count).map(move |payload| (entry.kind, time_us, payload))
+            });
+            sealer.seal(first, unsealed, put);
+        }
         self.sealer = sealer;
     }
 

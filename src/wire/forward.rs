@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::assemble::FrameAssembler;
 use super::frame::{BatchPart, BatchedPart, Fixed, Head, ReplyPart, RequestPart};
 use super::header::{index, part_of, zero};
-use super::{FrameLimits, Kind, Malformed, joined};
+use super::{FrameLimits, Kind, Malformed};
 use crate::config::limits::MAX_FRAME_ENTRIES;
 use crate::network::{ForwardOutcome, InLine};
 use crate::types::{EntryKind, Limit, LogIndex, Term, run};
@@ -313,12 +313,12 @@ impl ForwardAssembler {
         };
         let body = self.chunks.take_copy(len);
         Ok(Some(match head {
-            ForwardHead::Request(request) if run::is_valid(&body, request.count) => {
-                ForwardFrame::Request(request, body)
-            }
             ForwardHead::Request(request) => {
-                let run = joined::split(&body, request.count).filter(|_| self.extensions.joined_runs);
-                ForwardFrame::Request(request, run.ok_or(MISFIT)?)
+                let is_joined = self.extensions.joined_runs && run::is_valid_joined(&body, request.count);
+                if !is_joined && !run::is_valid(&body, request.count) {
+                    return Err(MISFIT);
+                }
+                ForwardFrame::Request(request, body)
             }
             ForwardHead::Batch(head) => ForwardFrame::Batch(head.split(body)?),
             ForwardHead::Reply(head) => ForwardFrame::Reply(head.id..head.id + head.count as u64, outcome(head, body)?),

@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::{EncodedCommand, Encoding, encode};
 use crate::proto::RunItem;
-use crate::session::round_size::next_round;
+use crate::session::round_size::{Load, fill_window};
 use crate::state_machine::StateMachine;
 
 /// Every node takes a message of 256 KiB. The rest is for the other fields of a run.
@@ -40,7 +40,8 @@ impl EncodedRound {
             round.push(&command_bytes, version);
             Ok::<_, ClientError>(command_bytes.len() + COMMAND_OVERHEAD)
         });
-        let count = next_round(encoded, |len| *len, (window, RUN_BYTES), drop)?;
+        let limits = [Load::default(), Load { commands: window, bytes: RUN_BYTES }];
+        let count = fill_window(encoded, |len| *len, limits, drop)?;
 
         // The last one may not have fitted.
         round.ends.truncate(count);

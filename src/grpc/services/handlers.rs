@@ -14,7 +14,7 @@ use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::panics::guarded;
-use crate::node::proposal::command_run::{RunAnswer, RunOutcomes};
+use crate::node::proposal::command_run::{RunAnswer, RunOutcomes, typed};
 use crate::node::proposal::envelope::{self, decode_proposed};
 use crate::node::proposal::short_bytes::Draft;
 use crate::node::untyped::response::AnyResponse;
@@ -247,7 +247,7 @@ fn read_answer<S: StateMachine>(
     let encode = |response: &S::Response| guarded("encode_response", || S::encode_response(response)).unwrap_or(None);
     match answer.outcomes {
         RunOutcomes::Applied(first, responses) => {
-            for (index, response) in (first..).zip(responses.typed::<Vec<S::Response>>()) {
+            for (index, response) in (first..).zip(typed::<S::Response>(&*responses)) {
                 take(Ok((index, encode(response))));
             }
         }

@@ -23,7 +23,7 @@ use crate::grpc::status::invalid;
 use crate::grpc::{call_failure, founding};
 use crate::node::InSession;
 use crate::node::batch_window::Share;
-use crate::node::handle::pipeline::UntypedPipeline;
+use crate::node::handle::pipeline::Line;
 use crate::node::proposal::command_run::{RunAnswer, RunBuilder, RunSink};
 use crate::node::proposal::proposer::Proposer;
 use crate::proto::{CallOutcome, ReadAt, RunItem, RunPart};
@@ -64,7 +64,7 @@ struct Unstarted {
     next: usize,
     offset: usize,
     /// Each run has its own, since a failure breaks it.
-    pipeline: UntypedPipeline,
+    pipeline: Line,
 }
 
 struct OpenRun {
@@ -189,7 +189,7 @@ impl RunStream {
             let kind = self.open[&run.ticket].kinds[begin + commands.first];
             commands.first += run.ticket + begin;
             let options = sessions::options(deadline, run.item.forward);
-            run.pipeline.submit_run(commands, kind, &self.sink, options, true).await;
+            run.pipeline.submit_run(commands, kind, &self.sink, options).await;
         }
 
         if let Err(refusal) = checked {
@@ -338,7 +338,7 @@ impl Calls for RunStream {
                 _share: node.context().batch_window.enter(),
             };
             self.open.insert(ticket, open);
-            let (pipeline, _) = UntypedPipeline::new(node.clone(), self.proposer);
+            let pipeline = Line::new(node.clone(), self.proposer);
             self.unstarted.push_back(Unstarted { item, ticket, first, next: 0, offset: 0, pipeline });
         }
         Ok(())

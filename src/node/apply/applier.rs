@@ -17,7 +17,6 @@ use self::retry::Retry;
 use super::apply_time::{Slice, Work};
 use super::copy_policy::{CopyPolicy, Treatment, pause};
 use super::memory_views::View;
-use super::outcomes::Outcomes;
 use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, Put, following, frozen_for};
@@ -26,6 +25,7 @@ use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, entries_in, unpack};
 use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
+use crate::node::proposal::outcomes::Outcomes;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::trace::{self, Trace};
 use crate::state_machine::{Changes, Frozen, StateMachine, StoreError, replaying};
@@ -246,12 +246,12 @@ impl<S: StateMachine> Applier<S> {
             self.context.inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
         let forwarded = &self.context.forwarded;
-        let rest = self.outcomes.take_rest();
         if self.quarantined {
             forwarded.stop();
         } else if forwarded.any() {
-            forwarded.applied(self.context.applied_index(), rest);
+            forwarded.applied(self.context.applied_index(), &mut self.outcomes);
         }
+        self.outcomes.truncate(0);
     }
 
     fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob) -> Result<(), ApplyError> {
@@ -259,6 +259,7 @@ impl<S: StateMachine> Applier<S> {
             ApplyJob::Entries { runs, last } => {
                 let begun = Instant::now();
                 let runs = Vec::from_iter(runs.into_iter().map(unpack));
+                self.context.batch_window.note_entries(&runs);
                 let before = current.at.index;
                 if S::TELLS_CHANGES {
                     self.changes.record(self.context.feed.hears_renewals());
@@ -305,7 +306,7 @@ impl<S: StateMachine> Applier<S> {
                 current.hidden = false;
                 self.view.update(current);
                 self.publish(current);
-                self.context.forwarded.applied(current.at.index, []);
+                self.context.forwarded.applied(current.at.index, &mut self.outcomes);
             }
             ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
             ApplyJob::Digest => self.note_digest(current),

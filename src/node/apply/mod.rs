@@ -10,7 +10,6 @@ pub(crate) mod full_disk;
 mod hidden_copies;
 pub(crate) mod memory;
 mod memory_views;
-mod outcomes;
 mod read_back;
 pub(super) mod rebuild;
 pub(crate) mod replica_error;

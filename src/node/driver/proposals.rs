@@ -307,7 +307,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;
-        let exceed_budget = if queued.payloads().next().is_some_and(is_large) {
+        let exceed_budget = if queued.iter().next().is_some_and(|first| is_large(&first.payload)) {
             // A large command says nothing about those behind it, and `queue` admits only a few of its kind.
             queued.bytes() > 2 * limit
         } else {

@@ -1,37 +1,53 @@
 //! [`RaftNode::propose_batch`]: many commands, each exactly once and in order.
+//!
+//! A batch keeps a window of commands in flight, and sends further ones whenever half of it is free. Once a command
+//! gets no response, those in flight become a [`Round`], which repeats them.
 
-use std::ops::Range;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
 use super::once::first_of;
+use super::pipeline::Line;
 use super::session::{start_timeout, until};
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::config::limits::MAX_FORWARD_BYTES;
 use crate::error::ProposeError;
 use crate::node::proposal::UNANSWERED;
-use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes};
-use crate::node::proposal::envelope::InSession;
+use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes, RunSink, into_typed, typed};
+use crate::node::proposal::proposer::Proposer;
 use crate::session::batch::BatchError;
-use crate::session::round_size::{FIRST_WINDOW, next_round, next_window};
+use crate::session::pool::PooledSession;
+use crate::session::round_size::{FIRST_WINDOW, LONGEST_ROUND, Load, fill_window, next_window};
 use crate::session::{Batch, Cure, Failure, Round, Step, Timeout};
 use crate::state_machine::{CommandError, StateMachine};
 
-/// The bytes of a batch's first round, which hold a whole window of commands of 1 KiB.
-const FIRST_ROUND_BYTES: usize = 320 << 10;
+/// What a batch sends first. The bytes hold a whole window of commands of 1 KiB.
+const FIRST_LOAD: Load = Load { commands: FIRST_WINDOW, bytes: 320 << 10 };
 
-/// The commands of a round.
-struct Encoded {
+/// The commands that a batch has encoded since it took its session. Their tickets count from 0.
+#[derive(Default)]
+struct Flight {
     /// The [kind](StateMachine::command_kind) of each.
     kinds: Vec<usize>,
-    runs: Vec<CommandRun>,
+    /// How many have their responses in the batch.
+    passed: usize,
+    /// The runs of the others.
+    runs: VecDeque<CommandRun>,
+    /// The bytes of the earlier runs.
+    passed_bytes: usize,
 }
 
-/// The replies to an attempt, from its first command on. Mostly all are responses, which take less room by themselves.
-struct Replies<R> {
-    responses: Vec<R>,
-    rest: Vec<Result<R, ProposeError>>,
+/// Commands that are sent once and in order. Each attempt has a line of its own, since a failure breaks it.
+struct Attempt<R> {
+    line: Line,
+    sink: RunSink,
+    answers: mpsc::UnboundedReceiver<RunAnswer>,
+    /// The commands that were sent and have no answer.
+    missing: usize,
+    /// The replies from the first open command on. Answers may come in any order.
+    replies: Vec<Result<R, ProposeError>>,
 }
 
 /// # Batches
@@ -115,29 +131,31 @@ impl<S: StateMachine> RaftNode<S> {
 
     async fn propose_rounds(
         &self,
-        commands: Vec<S::Command>,
+        mut commands: Vec<S::Command>,
         batch: &mut Batch<S::Response>,
     ) -> Result<(), ProposeError> {
-        let shared = &self.context().batch_window;
-        let _share = shared.enter();
-        let mut limits = (FIRST_WINDOW, FIRST_ROUND_BYTES);
+        let _share = self.context().batch_window.enter();
+        let mut window = FIRST_LOAD;
         while let Some(next) = batch.next_command() {
-            let timeout = batch.timeout();
-            let session = match batch.session() {
-                Some(session) => session,
-                none => none.insert(self.pooled_session(timeout).await?),
-            };
-            let encoded = self.encode_round(first_of(session), &commands[next..], limits)?;
+            if batch.session().is_none() {
+                let session = self.pooled_session(batch.timeout()).await?;
+                *batch.session() = Some(session);
+            }
 
-            let began = Instant::now();
-            let mut round = batch.begin_round(encoded.kinds.len());
-            self.repeat_round(&encoded, &mut round).await;
-            // Rounds grow only while they are quick, since one that outlasts its timeout has to be sent twice.
-            let took = began.elapsed();
-            let is_quick = took < timeout.length / 16;
-            let wider = (next_window(round.applied(), took, shared.allowed()), MAX_FORWARD_BYTES.min(4 * limits.1));
-            limits = if is_quick { wider } else { (FIRST_WINDOW, FIRST_ROUND_BYTES) };
+            let mut flight = Flight::default();
+            let mut attempt = Attempt::new(self);
+            let known = self.term_and_leader();
+            let sending = self.send_first(&mut commands[next..], batch, &mut window, &mut flight, &mut attempt);
+            let sent = self.unless_leader_is_replaced(known, sending).await;
+            if flight.open() == 0 {
+                sent?;
+            } else {
+                window = FIRST_LOAD;
+            }
 
+            let mut round = batch.begin_round(flight.open());
+            round.record_first(flight.passed > 0, self.replies(attempt, &flight, flight.passed));
+            self.repeat_round(&flight, &mut round).await;
             batch.end_round(round, Some).map_err(|failed| match failed.last.cure {
                 // Its certainty is `Unknown` too, and it says that resuming is useless.
                 Cure::NewSession => failed.last.error,
@@ -147,90 +165,137 @@ impl<S: StateMachine> RaftNode<S> {
         Ok(())
     }
 
-    fn encode_round(
+    /// Makes the first attempt at some of the `commands`, and passes their responses to the batch. It adds no commands
+    /// behind one without a response, nor after a while, so that other calls get the session too.
+    ///
+    /// The commands are borrowed mutably, since they need not be `Sync`.
+    async fn send_first(
         &self,
-        first: InSession,
-        commands: &[S::Command],
-        limits: (usize, usize),
-    ) -> Result<Encoded, CommandError> {
-        let mut runs = RunBuilder::new(commands.len().min(limits.0));
-        let mut kinds = Vec::with_capacity(commands.len().min(limits.0));
-        let encoded =
-            (0..).zip(commands).map(|(nth, command)| self.encode_as::<S>(Some(first.after(nth)), command, None));
-        let count = next_round(encoded, |payload| payload.len(), limits, |payload| runs.push(payload))?;
-        kinds.extend(commands[..count].iter().map(S::command_kind));
-        Ok(Encoded { kinds, runs: runs.finish() })
+        commands: &mut [S::Command],
+        batch: &mut Batch<S::Response>,
+        window: &mut Load,
+        flight: &mut Flight,
+        attempt: &mut Attempt<S::Response>,
+    ) -> Result<(), ProposeError> {
+        let began = Instant::now();
+        let mut now = began;
+        loop {
+            let goes_on = flight.kinds.len() < commands.len() && now - began < LONGEST_ROUND;
+            if goes_on && attempt.replies.is_empty() && attempt.answers.is_empty() {
+                let session = batch.session().as_mut().expect("it has one");
+                let earlier = flight.runs.len();
+                self.encode_more(&commands[flight.kinds.len()..], session, *window, flight)?;
+                for run in flight.runs.range(earlier..) {
+                    attempt.send(run.clone(), flight, batch.timeout()).await;
+                }
+            }
+            let Some(answer) = attempt.next_answer().await else {
+                return Ok(());
+            };
+
+            now = Instant::now();
+            self.count_answer::<S>(&answer, &flight.kinds[answer.first..]);
+            match answer.outcomes {
+                RunOutcomes::Applied(_, responses) if answer.first == flight.passed && attempt.replies.is_empty() => {
+                    let responses = into_typed::<S::Response>(responses);
+                    attempt.missing -= responses.len();
+                    flight.pass(responses.len());
+                    batch.advance(responses, now);
+                    *window = self.next_window(*window, flight, now - began, batch.timeout());
+                }
+                outcomes => attempt.put(answer.first - flight.passed, outcomes),
+            }
+        }
     }
 
-    /// Sends a round until it has ended.
-    async fn repeat_round(&self, encoded: &Encoded, round: &mut Round<S::Response, ProposeError>) {
-        let judge = |error| match error {
+    /// Fills the window from `commands`, if at least half of it is free.
+    fn encode_more(
+        &self,
+        commands: &[S::Command],
+        session: &mut PooledSession,
+        window: Load,
+        flight: &mut Flight,
+    ) -> Result<(), CommandError> {
+        let open = Load { commands: flight.open(), bytes: flight.runs.iter().map(|run| run.payload.len()).sum() };
+        if !open.and(open.commands, open.bytes).fits(window) {
+            return Ok(());
+        }
+
+        let first = first_of(session).after(open.commands as u64);
+        let mut runs = RunBuilder::new(commands.len().min(window.commands - open.commands));
+        let encoded =
+            (0..).zip(commands).map(|(nth, command)| self.encode_as::<S>(Some(first.after(nth)), command, None));
+        let count = fill_window(encoded, |payload| payload.len(), [open, window], |payload| runs.push(payload))?;
+
+        let ticket = flight.kinds.len();
+        flight.kinds.extend(commands[..count].iter().map(S::command_kind));
+        flight.runs.extend(runs.finish().into_iter().map(|run| CommandRun { first: ticket + run.first, ..run }));
+        session.use_numbers(flight.open());
+        Ok(())
+    }
+
+    /// A window grows only while its commands are quick, since those that outlast their timeout have to be sent twice.
+    fn next_window(&self, last: Load, flight: &Flight, took: Duration, timeout: Timeout) -> Load {
+        if took >= timeout.length / 16 {
+            return FIRST_LOAD;
+        }
+        let commands = next_window(flight.passed, took, self.context().batch_window.allowed());
+        Load { commands, bytes: (4 * flight.passed_bytes).clamp(last.bytes, MAX_FORWARD_BYTES) }
+    }
+
+    /// Sends the open commands of a flight again until their round has ended.
+    async fn repeat_round(&self, flight: &Flight, round: &mut Round<S::Response, ProposeError>) {
+        loop {
+            let now = Instant::now();
+            round.note_applied(self.applied_index(), now);
+            let open = match round.next(now) {
+                Step::Send(open) => flight.passed + open.start..flight.passed + open.end,
+                Step::Wait(pause) if pause < round.timeout().left(now) => {
+                    tokio::time::sleep(pause).await;
+                    continue;
+                }
+                Step::Wait(_) | Step::Done => return,
+            };
+
+            let mut attempt = Attempt::new(self);
+            let known = self.term_and_leader();
+            let timeout = round.timeout();
+            let sending = async {
+                for run in flight.runs.iter().filter_map(|run| run.within(&open)) {
+                    attempt.send(run, flight, timeout).await;
+                }
+                while let Some(answer) = attempt.next_answer().await {
+                    self.take_answer(answer, flight, open.start, &mut attempt);
+                }
+                Ok(())
+            };
+            let _ = self.unless_leader_is_replaced(known, sending).await;
+            round.record(self.replies(attempt, flight, open.start));
+        }
+    }
+
+    /// Ends an attempt, and returns its replies from ticket `first` on. The commands that a former leader has not
+    /// answered keep their unknown outcome.
+    fn replies(
+        &self,
+        mut attempt: Attempt<S::Response>,
+        flight: &Flight,
+        first: usize,
+    ) -> impl Iterator<Item = Result<S::Response, Failure<ProposeError>>> {
+        while let Ok(answer) = attempt.answers.try_recv() {
+            self.take_answer(answer, flight, first, &mut attempt);
+        }
+        let judge = move |error| match error {
             // The commands before it have taken its time, or the leader has changed under them.
             ProposeError::Deadline | ProposeError::Overtaking => Failure::at_node(error, true),
             error => self.judge(error, true),
         };
-
-        loop {
-            let now = Instant::now();
-            round.note_applied(self.applied_index(), now);
-            match round.next(now) {
-                Step::Send(open) => {
-                    let Replies { responses, rest } = self.attempt_round(encoded, open, round.timeout()).await;
-                    round.record_after(responses, rest.into_iter().map(|reply| reply.map_err(judge)));
-                }
-                Step::Wait(pause) if pause < round.timeout().left(now) => tokio::time::sleep(pause).await,
-                Step::Wait(_) | Step::Done => return,
-            }
-        }
+        attempt.replies.into_iter().map(move |reply| reply.map_err(judge))
     }
 
-    /// Sends the `open` commands once. Each attempt has a pipeline of its own, since a failure breaks it.
-    async fn attempt_round(&self, encoded: &Encoded, open: Range<usize>, timeout: Timeout) -> Replies<S::Response> {
-        let known = self.term_and_leader();
-        let (pipeline, _) = self.pipeline();
-        let (sink, mut answers) = mpsc::unbounded_channel();
-        let mut replies = Replies { responses: Vec::new(), rest: Vec::new() };
-        let attempt = async {
-            for run in encoded.runs.iter().filter_map(|run| run.within(&open)) {
-                let kind = encoded.kinds[run.first];
-                pipeline.untyped.submit_run(run, kind, &sink, until(timeout, Instant::now(), true), true).await;
-            }
-
-            let mut missing = open.len();
-            while missing > 0
-                && let Some(answer) = answers.recv().await
-            {
-                missing -= self.take_answer(answer, encoded, &open, &mut replies);
-            }
-            Ok(())
-        };
-        // The commands that a former leader has not answered keep their unknown outcome.
-        let _ = self.unless_leader_is_replaced(known, attempt).await;
-
-        while let Ok(answer) = answers.try_recv() {
-            self.take_answer(answer, encoded, &open, &mut replies);
-        }
-        replies.rest.resize_with(open.len() - replies.responses.len(), || Err(UNANSWERED));
-        replies
-    }
-
-    /// Counts the outcomes of an answer, and puts them in their places. Returns their number.
-    fn take_answer(
-        &self,
-        answer: RunAnswer,
-        encoded: &Encoded,
-        open: &Range<usize>,
-        replies: &mut Replies<S::Response>,
-    ) -> usize {
-        self.count_answer::<S>(&answer, &encoded.kinds[answer.first..]);
-        let nth = answer.first - open.start;
-        match answer.outcomes {
-            RunOutcomes::Applied(_, responses) => replies.put_responses(nth, responses.into_typed()),
-            RunOutcomes::Each(outcomes) => {
-                let typed = outcomes.into_iter().map(|outcome| outcome.map(|(_, response)| response.into_typed()));
-                replies.put(nth, typed)
-            }
-        }
+    fn take_answer(&self, answer: RunAnswer, flight: &Flight, first: usize, attempt: &mut Attempt<S::Response>) {
+        self.count_answer::<S>(&answer, &flight.kinds[answer.first..]);
+        attempt.put(answer.first - first, answer.outcomes);
     }
 }
 
@@ -241,7 +306,7 @@ impl<S> RaftNode<S> {
         let kinds = kinds.iter().copied();
         match &answer.outcomes {
             RunOutcomes::Applied(_, responses) => {
-                let responses = responses.typed::<Vec<T::Response>>().iter().map(Ok);
+                let responses = typed::<T::Response>(&**responses).iter().map(Ok);
                 metrics.finish_run_as(&answer.timer, kinds.zip(responses), T::response_kind);
             }
             RunOutcomes::Each(outcomes) => {
@@ -252,50 +317,43 @@ impl<S> RaftNode<S> {
     }
 }
 
-impl<R> Replies<R> {
-    /// As [`put`](Self::put), for commands that all have a response.
-    fn put_responses(&mut self, nth: usize, mut responses: Vec<R>) -> usize {
-        let count = responses.len();
-        if nth != self.responses.len() || !self.rest.is_empty() {
-            return self.put(nth, responses.into_iter().map(Ok));
-        }
-        if nth == 0 {
-            self.responses = responses
-        } else {
-            self.responses.append(&mut responses)
-        }
-        count
+impl Flight {
+    fn open(&self) -> usize {
+        self.kinds.len() - self.passed
     }
 
-    /// Takes the replies from the `nth` command on, and returns their number.
-    fn put(&mut self, nth: usize, replies: impl ExactSizeIterator<Item = Result<R, ProposeError>>) -> usize {
-        let count = replies.len();
-        for (nth, reply) in (nth..).zip(replies) {
-            match (nth - self.responses.len(), reply) {
-                (0, Ok(response)) if self.rest.is_empty() => self.responses.push(response),
-                (place, reply) => {
-                    self.rest.resize_with(self.rest.len().max(place + 1), || Err(UNANSWERED));
-                    self.rest[place] = reply;
-                }
-            }
+    /// The next `count` commands have their responses.
+    fn pass(&mut self, count: usize) {
+        self.passed += count;
+        while let Some(run) = self.runs.pop_front_if(|run| run.first + run.count <= self.passed) {
+            self.passed_bytes += run.payload.len();
         }
-        count
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl<R: 'static> Attempt<R> {
+    fn new<S>(node: &RaftNode<S>) -> Self {
+        let (sink, answers) = mpsc::unbounded_channel();
+        let line = Line::new(node.untyped(), Proposer::new_pipeline());
+        Self { line, sink, answers, missing: 0, replies: Vec::new() }
+    }
 
-    #[test]
-    fn replies_find_their_places_in_any_order() {
-        let mut replies = Replies { responses: Vec::new(), rest: Vec::new() };
-        assert_eq!(replies.put_responses(0, vec![0, 1]), 2);
-        assert_eq!(replies.put(2, [Ok(2)].into_iter()), 1);
-        assert_eq!(replies.put(6, [Err(ProposeError::Overtaking)].into_iter()), 1);
-        assert_eq!(replies.put_responses(3, vec![3, 4]), 2);
+    async fn send(&mut self, run: CommandRun, flight: &Flight, timeout: Timeout) {
+        self.missing += run.count;
+        let kind = flight.kinds[run.first];
+        self.line.submit_run(run, kind, &self.sink, until(timeout, Instant::now(), true)).await;
+    }
 
-        assert_eq!(replies.responses, [0, 1, 2]);
-        assert_eq!(replies.rest, [Ok(3), Ok(4), Err(UNANSWERED), Err(ProposeError::Overtaking)]);
+    async fn next_answer(&mut self) -> Option<RunAnswer> {
+        if self.missing > 0 { self.answers.recv().await } else { None }
+    }
+
+    /// Takes the outcomes from the `nth` open command on.
+    fn put(&mut self, nth: usize, outcomes: RunOutcomes) {
+        let replies = outcomes.into_each();
+        let end = nth + replies.len();
+        self.missing -= replies.len();
+        self.replies.resize_with(self.replies.len().max(end), || Err(UNANSWERED));
+        self.replies.splice(nth..end, replies);
     }
 }

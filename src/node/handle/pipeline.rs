@@ -33,15 +33,20 @@ pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
 
 /// A [`Pipeline`] for the encoded commands of any state machine.
 pub(crate) struct UntypedPipeline {
-    node: AnyNode,
+    line: Line,
     sink: Arc<OutcomeSink>,
+}
+
+/// The way of commands into the log, in order. After one that did not enter it, none does.
+pub(crate) struct Line {
+    node: AnyNode,
     stream: Arc<OrderedStream>,
     proposer: Proposer,
 }
 
 impl std::fmt::Debug for UntypedPipeline {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.stream.fmt(f)
+        self.line.stream.fmt(f)
     }
 }
 
@@ -131,7 +136,7 @@ impl<S: StateMachine> Pipeline<S> {
 impl UntypedPipeline {
     pub(crate) fn new(node: AnyNode, proposer: Proposer) -> (Self, OutcomeReceiver) {
         let (sink, receiver) = pipeline_reply::channel(Some(Arc::clone(&node.context().proposal_metrics)));
-        (Self { node, sink, stream: Arc::default(), proposer }, receiver)
+        (Self { line: Line::new(node, proposer), sink }, receiver)
     }
 
     /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind).
@@ -147,19 +152,59 @@ impl UntypedPipeline {
     ) {
         let len = payload.as_ref().map_or(0, |payload| payload.len());
         let (options, permit) =
-            if self.forwards(options) { self.await_room(1, len, options).await } else { (options, None) };
+            if self.line.forwards(options) { self.line.await_room(1, len, options).await } else { (options, None) };
         self.propose(at, kind, payload, options, permit, awaits_local_apply);
     }
 
-    /// As [`submit`](Self::submit), for a whole run whose first command is of this kind. Its answers go to `sink`.
-    pub(crate) async fn submit_run(
+    fn propose(
         &self,
-        run: CommandRun,
+        at: PipelineTicket,
         kind: usize,
-        sink: &RunSink,
+        payload: Result<impl Payload, CommandError>,
         options: ProposeOptions,
+        permit: Option<OwnedSemaphorePermit>,
         awaits_local_apply: bool,
     ) {
+        let (payload, invalid) = match payload {
+            Ok(payload) => (payload, None),
+            Err(error) => (Default::default(), Some(error)),
+        };
+
+        let context = self.line.node.context();
+        let timer = context.time_proposal(kind);
+        let mut command = PipelineCommand {
+            sink: &self.sink,
+            stream: (!at.unordered).then_some(&self.line.stream),
+            proposer: self.line.proposer,
+            ticket: at.ticket,
+            payload,
+            deadline: timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE)),
+            forward: options.forward,
+            awaits_local_apply,
+            timer,
+            permit,
+        };
+        if invalid.is_none() && context.inbox.join_run(&mut command, context.options.budgets.queued) {
+            return;
+        }
+
+        self.line.queue(command.into_proposal(), invalid);
+    }
+
+    /// As [`Pipeline::abort`].
+    pub(crate) fn abort(&self) {
+        self.line.stream.abort();
+    }
+}
+
+impl Line {
+    pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
+        Self { node, stream: Arc::default(), proposer }
+    }
+
+    /// Submits a whole run whose first command is of this kind, once there is room to forward it. Its answers go to
+    /// `sink` when this node has applied it.
+    pub(crate) async fn submit_run(&self, run: CommandRun, kind: usize, sink: &RunSink, options: ProposeOptions) {
         let CommandRun { first, count, payload } = run;
         let (options, permit) =
             if self.forwards(options) { self.await_room(count, payload.len(), options).await } else { (options, None) };
@@ -172,7 +217,6 @@ impl UntypedPipeline {
             count,
             proposer: self.proposer,
             forward: options.forward,
-            awaits_local_apply,
             position: Some(StreamPosition::next_run_of(&self.stream, count)),
             trace,
             ..PendingProposal::new(EntryKind::Command, payload, reply, deadline)
@@ -210,41 +254,6 @@ impl UntypedPipeline {
         (ProposeOptions { deadline, ..options }, permit)
     }
 
-    fn propose(
-        &self,
-        at: PipelineTicket,
-        kind: usize,
-        payload: Result<impl Payload, CommandError>,
-        options: ProposeOptions,
-        permit: Option<OwnedSemaphorePermit>,
-        awaits_local_apply: bool,
-    ) {
-        let (payload, invalid) = match payload {
-            Ok(payload) => (payload, None),
-            Err(error) => (Default::default(), Some(error)),
-        };
-
-        let context = self.node.context();
-        let timer = context.time_proposal(kind);
-        let mut command = PipelineCommand {
-            sink: &self.sink,
-            stream: (!at.unordered).then_some(&self.stream),
-            proposer: self.proposer,
-            ticket: at.ticket,
-            payload,
-            deadline: timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE)),
-            forward: options.forward,
-            awaits_local_apply,
-            timer,
-            permit,
-        };
-        if invalid.is_none() && context.inbox.join_run(&mut command, context.options.budgets.queued) {
-            return;
-        }
-
-        self.queue(command.into_proposal(), invalid);
-    }
-
     fn queue(&self, proposal: PendingProposal, invalid: Option<CommandError>) {
         if proposal.position.as_ref().is_some_and(StreamPosition::is_overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
@@ -254,11 +263,6 @@ impl UntypedPipeline {
             // One that is refused has its answer.
             let _ = self.node.queue(proposal);
         }
-    }
-
-    /// As [`Pipeline::abort`].
-    pub(crate) fn abort(&self) {
-        self.stream.abort();
     }
 }
 

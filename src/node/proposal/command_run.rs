@@ -1,5 +1,6 @@
 //! The runs of a batch, which are built where their commands are encoded, and are answered as a whole.
 
+use std::any::Any;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -10,8 +11,8 @@ use super::{UNANSWERED, trace};
 use crate::error::ProposeError;
 use crate::node::metrics::proposals::ProposalTimer;
 use crate::node::untyped::response::AnyResponse;
-use crate::types::LogIndex;
 use crate::types::run::{self, Packer};
+use crate::types::{LogIndex, envelope};
 
 /// The payloads of consecutive commands, as a [`run`].
 #[derive(Clone, Debug)]
@@ -37,7 +38,7 @@ impl CommandRun {
     }
 }
 
-/// Packs commands into runs. Their tickets count from 0.
+/// Packs commands into runs, and [joins](run::joined) those of a session. Their tickets count from 0.
 pub(crate) struct RunBuilder {
     runs: Vec<CommandRun>,
     open: Packer,
@@ -55,15 +56,19 @@ impl RunBuilder {
 
     #[inline]
     pub(crate) fn push(&mut self, payload: impl Payload) {
-        if !self.open.has_room(&payload) {
+        let (session, item) = match envelope::split(&payload) {
+            Some((Some(at), command)) => (Some(at), command),
+            _ => (None, &payload[..]),
+        };
+        if !self.open.has_room(&payload) || session != self.open.next_in_session() {
             self.close();
         }
 
         if self.joins && run::is_short(&payload) {
             if self.open.count() == 0 {
-                self.open.reserve(self.expected.saturating_sub(self.count), payload.len());
+                self.open = Packer::new(session, self.expected.saturating_sub(self.count), item.len());
             }
-            self.open.push(&payload);
+            self.open.push(item);
         } else {
             self.runs.push(CommandRun { first: self.count, count: 1, payload: payload.into() });
         }
@@ -96,8 +101,28 @@ pub(crate) struct RunAnswer {
 /// The outcomes of consecutive commands.
 pub(crate) enum RunOutcomes {
     /// All were applied, in the entries from this index on. It holds a `Vec` of the state machine's responses.
-    Applied(#[cfg_attr(not(feature = "grpc"), allow(dead_code))] LogIndex, AnyResponse),
+    Applied(#[cfg_attr(not(feature = "grpc"), allow(dead_code))] LogIndex, Box<dyn Any + Send>),
     Each(Vec<Result<(LogIndex, AnyResponse), ProposeError>>),
+}
+
+impl RunOutcomes {
+    /// The outcome of each command. `R` is the state machine's response.
+    pub(crate) fn into_each<R: 'static>(self) -> Vec<Result<R, ProposeError>> {
+        match self {
+            Self::Applied(_, responses) => into_typed(responses).into_iter().map(Ok).collect(),
+            Self::Each(each) => each.into_iter().map(|outcome| Ok(outcome?.1.into_typed())).collect(),
+        }
+    }
+}
+
+/// As [`typed`], by value.
+pub(crate) fn into_typed<R: 'static>(responses: Box<dyn Any + Send>) -> Vec<R> {
+    *responses.downcast().expect("a node has one type of response")
+}
+
+/// The responses in [`RunOutcomes::Applied`].
+pub(crate) fn typed<R: 'static>(responses: &dyn Any) -> &[R] {
+    responses.downcast_ref::<Vec<R>>().expect("a node has one type of response")
 }
 
 /// Where the answers to runs go.
@@ -152,18 +177,20 @@ mod tests {
 
     #[test]
     fn any_range_of_tickets_has_its_own_commands() {
-        // The long one travels alone.
-        let commands = [1, 0, 3, 3000, 2, 5].map(|len| Bytes::from(vec![len as u8; len]));
+        // The long one travels alone, and so does the last one, whose number leaves a gap.
+        let at = |seq| Some(envelope::InSession { session: 3, seq, floor: 1 });
+        let commands = [(1, 1), (2, 0), (3, 3), (4, 3000), (5, 2), (6, 5), (8, 1)];
+        let commands = commands.map(|(seq, len)| Bytes::from(envelope::sealed(at(seq), &vec![len as u8; len])));
         let mut builder = RunBuilder { joins: true, ..RunBuilder::new(commands.len()) };
         commands.iter().for_each(|command| builder.push(command.clone()));
         let runs = builder.finish();
-        assert_eq!(Vec::from_iter(runs.iter().map(|run| (run.first, run.count))), [(0, 3), (3, 1), (4, 2)]);
+        assert_eq!(Vec::from_iter(runs.iter().map(|run| (run.first, run.count))), [(0, 3), (3, 1), (4, 2), (6, 1)]);
 
         for start in 0..commands.len() {
             for end in start..=commands.len() {
                 let parts = Vec::from_iter(runs.iter().filter_map(|run| run.within(&(start..end))));
-                let found = parts.iter().flat_map(|part| (part.first..).zip(run::items(&part.payload, part.count)));
-                assert!(found.eq((start..end).map(|ticket| (ticket, &commands[ticket][..]))), "{start}..{end}");
+                let found = parts.iter().flat_map(|part| (part.first..).zip(run::singles(&part.payload, part.count)));
+                assert!(found.eq((start..end).map(|ticket| (ticket, commands[ticket].clone()))), "{start}..{end}");
             }
         }
     }

@@ -2,8 +2,10 @@
 //!
 //! Every node computes the same responses, so the leader's answer only has to name the entry, and this node's applier
 //! supplies the response. Either may be first: while commands are on their way, the applier's outcomes are kept. The
-//! leader's response stands in if a snapshot brings the entry.
+//! leader's response stands in if a snapshot brings the entry. For the runs of a batch it sends none, since their
+//! session has those.
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::catch_unwind;
 use std::sync::Mutex;
@@ -11,7 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::pending::{Outcome, PendingProposal};
+use super::outcomes::{AnyOutcomes, Outcomes};
+use super::pending::{PendingProposal, Reply, unknown};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
 use crate::error::ProposeError;
@@ -67,8 +70,8 @@ struct Inner {
     response_bytes: usize,
     /// No deadline of a waiting proposal is earlier.
     next_deadline: Micros,
-    /// The outcomes in the order of the log. One that a proposal has taken is `None`.
-    outcomes: VecDeque<(LogIndex, Option<Outcome>)>,
+    /// The applier's first outcomes give them their type.
+    outcomes: Box<dyn AnyOutcomes>,
     /// Readers see the state up to this entry.
     applied: LogIndex,
     /// This node applies nothing more.
@@ -88,7 +91,7 @@ impl ForwardedProposals {
                 waiting_count: 0,
                 response_bytes: 0,
                 next_deadline: Micros::MAX,
-                outcomes: VecDeque::new(),
+                outcomes: Box::new(Outcomes::<!>::new()),
                 applied: 0,
                 stopped: false,
                 decode,
@@ -119,9 +122,7 @@ impl ForwardedProposals {
         }
 
         let oldest = inner.sent.keys().next().copied().unwrap_or(LogIndex::MAX);
-        let unclaimed = inner.outcomes.partition_point(|(at, _)| *at <= oldest);
-        let surplus = inner.outcomes.len().saturating_sub(KEPT);
-        inner.outcomes.drain(..unclaimed.max(surplus));
+        inner.outcomes.trim(oldest, KEPT);
 
         let any = !inner.sent.is_empty() || !inner.waiting.is_empty();
         self.any.store(any && !inner.stopped, Ordering::Relaxed);
@@ -152,12 +153,14 @@ impl ForwardedProposals {
         self.change(|inner| answers.filter_map(|answer| inner.take_answer(answer)).max_by_key(|id| id.index))
     }
 
-    /// Readers see all entries up to `last`, of which the applier had these outcomes.
-    pub(crate) fn applied(&self, last: LogIndex, outcomes: impl IntoIterator<Item = (LogId, Outcome)>) {
+    /// Readers see all entries up to `last`. Takes the applier's outcomes of those.
+    pub(crate) fn applied<R: Send + 'static>(&self, last: LogIndex, outcomes: &mut Outcomes<R>) {
         self.change(|inner| {
             inner.applied = inner.applied.max(last);
-            let outcomes = outcomes.into_iter().map(|(id, outcome)| (id.index, Some(outcome)));
-            inner.outcomes.extend(outcomes);
+            match (&mut *inner.outcomes as &mut dyn Any).downcast_mut::<Outcomes<R>>() {
+                Some(kept) => kept.append(outcomes),
+                None => inner.outcomes = Box::new(std::mem::replace(outcomes, Outcomes::new())),
+            }
         });
     }
 
@@ -233,15 +236,15 @@ impl Inner {
     fn relay(&mut self, mut proposal: Box<PendingProposal>, mut responses: Bytes) {
         loop {
             let count = proposal.count;
-            let readable = run::items(&responses, count).map_while(|response| self.read(response));
-            let mut read = Vec::from_iter(readable).into_iter();
-            let front = read.len().max(1);
+            let readable = run::items(&responses, count).map_while(|response| read(self.decode, response));
+            let mut readable = Vec::from_iter(readable).into_iter();
+            let front = readable.len().max(1);
             let leaders = run::split_to(&mut responses, count, front);
             let (part, later) =
                 if front < count { (Box::new(proposal.split_to(front)), Some(proposal)) } else { (proposal, None) };
 
-            if read.len() > 0 {
-                part.answer_each(|_| Ok(read.next()));
+            if readable.len() > 0 {
+                part.answer_each(|_| Ok(readable.next()));
             } else {
                 self.wait(part, leaders);
             }
@@ -250,13 +253,6 @@ impl Inner {
                 None => return,
             }
         }
-    }
-
-    /// The leader sends no bytes for a response that has no encoding, or for which it has no room.
-    fn read(&self, response: &[u8]) -> Option<AnyResponse> {
-        let decode = self.decode;
-        let response = Some(response).filter(|bytes| !bytes.is_empty())?;
-        catch_unwind(|| decode(response)).ok().flatten()
     }
 
     fn wait(&mut self, proposal: Box<PendingProposal>, mut response: Bytes) {
@@ -274,15 +270,6 @@ impl Inner {
         }
         let at = self.waiting.partition_point(is_earlier);
         self.waiting.insert(at, (proposal, response));
-    }
-
-    fn take_outcome(&mut self, index: LogIndex) -> Option<Outcome> {
-        // The outcomes are mostly those of consecutive entries.
-        let mut at = index.checked_sub(self.outcomes.front()?.0)? as usize;
-        if self.outcomes.get(at).is_none_or(|(found, _)| *found != index) {
-            at = self.outcomes.binary_search_by_key(&index, |(found, _)| *found).ok()?;
-        }
-        self.outcomes[at].1.take()
     }
 
     fn answer_applied(&mut self) {
@@ -305,13 +292,22 @@ impl Inner {
 
     /// Answers commands that are applied here with this node's outcomes, or else with the leader's responses.
     fn answer(&mut self, proposal: PendingProposal, responses: &[u8]) {
-        let mut responses = run::items(responses, proposal.count);
-        proposal.answer_each(|id| {
-            let response = responses.next().unwrap_or_default();
-            let own = self.take_outcome(id.index);
-            own.unwrap_or_else(|| self.read(response).map(Some).ok_or(ProposeError::AnswerNotKept))
+        // A batch repeats commands whose outcome is unknown, and so gets their responses from its session.
+        let is_repeated = responses.is_empty() && matches!(proposal.reply, Reply::Run(_));
+        let first = proposal.id.index;
+        let mut responses = (first..).zip(run::items(responses, proposal.count));
+        let decode = self.decode;
+        self.outcomes.answer_or(proposal, &mut |id| {
+            let response = responses.find(|(index, _)| *index == id.index).and_then(|(_, bytes)| read(decode, bytes));
+            response.map(Some).ok_or(if is_repeated { unknown(id) } else { ProposeError::AnswerNotKept })
         });
     }
+}
+
+/// The leader sends no bytes for a response that has no encoding, or for which it has no room.
+fn read(decode: fn(&[u8]) -> Option<AnyResponse>, response: &[u8]) -> Option<AnyResponse> {
+    let response = Some(response).filter(|bytes| !bytes.is_empty())?;
+    catch_unwind(|| decode(response)).ok().flatten()
 }
 
 #[cfg(test)]
@@ -331,15 +327,27 @@ impl ForwardedProposals {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
+    use tokio::sync::{mpsc, oneshot};
 
     use super::*;
+    use crate::node::proposal::command_run::{RunOutcomes, RunReply};
 
     type Answer = oneshot::Receiver<Result<u64, ProposeError>>;
 
     /// The leader's response is one byte.
     fn forwarded() -> ForwardedProposals {
         ForwardedProposals::new(|bytes| Some(AnyResponse::new(u64::from(bytes[0]))))
+    }
+
+    /// Entries up to `last` are applied. The response to each of `indexes` is ten times that.
+    fn apply(all: &ForwardedProposals, last: LogIndex, indexes: impl IntoIterator<Item = LogIndex>) {
+        let mut outcomes = Outcomes::new();
+        indexes.into_iter().for_each(|index| outcomes.push(LogId::new(1, index), Ok(Some(index * 10))));
+        all.applied(last, &mut outcomes);
+    }
+
+    fn kept(all: &ForwardedProposals) -> usize {
+        (&*lock(&all.inner).outcomes as &dyn Any).downcast_ref::<Outcomes<u64>>().map_or(0, Outcomes::len)
     }
 
     /// The leader says that it has applied the proposal at `index`.
@@ -356,10 +364,9 @@ mod tests {
     #[test]
     fn the_leader_or_the_applier_may_be_first() {
         let all = forwarded();
-        let outcome = |index: u64| (LogId::new(1, index), Ok(Some(AnyResponse::new(index * 10))));
         let tickets = [(); 5].map(|()| all.ticket());
 
-        all.applied(2, [1, 2].map(outcome));
+        apply(&all, 2, [1, 2]);
         assert_eq!(name(&all, tickets[0], 2, &[]).try_recv(), Ok(Ok(20)));
         let mut late = name(&all, tickets[1], 6, &[60]);
         let mut later = name(&all, tickets[2], 5, &[]);
@@ -367,14 +374,33 @@ mod tests {
         let mut sent_along = name(&all, tickets[4], 4, &[40]);
         assert!(sent_along.try_recv().is_err(), "it is not applied here");
 
-        all.applied(5, [outcome(5)]);
+        apply(&all, 5, [5]);
         assert_eq!(in_snapshot.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
         assert_eq!(sent_along.try_recv(), Ok(Ok(40)));
         assert_eq!(later.try_recv(), Ok(Ok(50)));
 
         assert_eq!([all.expire(99), all.expire(100)], [100, Micros::MAX]);
         assert_eq!(late.try_recv(), Ok(Err(ProposeError::AnswerNotKept)));
-        assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
+        assert!(!all.any() && kept(&all) == 0);
+    }
+
+    #[test]
+    fn a_run_of_a_batch_is_answered_whole_and_repeated_as_far_as_a_snapshot_brings_it() {
+        let all = forwarded();
+        let (sink, mut answers) = mpsc::unbounded_channel();
+        for index in [1, 3] {
+            let reply = RunReply { sink: sink.clone(), tickets: 0..2, timer: Default::default(), permit: None };
+            let run = PendingProposal::new(EntryKind::Command, "".into(), Reply::Run(reply), 100);
+            let ticket = all.sending(2, 0, None).expect("no limit");
+            all.named(ticket, PendingProposal { count: 2, id: LogId::new(1, index), ..run });
+        }
+        apply(&all, 4, [2, 3, 4]);
+
+        let mut next = || answers.try_recv().expect("answered").outcomes;
+        let RunOutcomes::Each(each) = next() else { panic!("the first has no response") };
+        assert!(matches!(each[..], [Err(ProposeError::Unknown { index: 1, term: 1 }), Ok((2, _))]));
+        let RunOutcomes::Applied(3, responses) = next() else { panic!("both have one") };
+        assert_eq!(responses.downcast_ref(), Some(&vec![30_u64, 40]));
     }
 
     #[test]
@@ -384,9 +410,9 @@ mod tests {
         for last in [4, 8] {
             let waiting = [3, 2, 1, 0].map(|back| name(&all, all.ticket(), last - back, &HALF));
             // A snapshot brings all entries but the last.
-            all.applied(last, [(LogId::new(1, last), Ok(Some(AnyResponse::new(7_u64))))]);
+            apply(&all, last, [last]);
             let told = waiting.map(|mut answer| answer.try_recv().expect("answered"));
-            assert_eq!(told, [Ok(0), Ok(0), Err(ProposeError::AnswerNotKept), Ok(7)]);
+            assert_eq!(told, [Ok(0), Ok(0), Err(ProposeError::AnswerNotKept), Ok(last * 10)]);
         }
     }
 
@@ -410,33 +436,25 @@ mod tests {
         name(&all, large, 1, &[]);
         assert!(all.sending(1, 100, limit).is_some());
         assert!(all.sending(1, 0, limit).is_none(), "one waits to be applied");
-        all.applied(1, []);
+        apply(&all, 1, []);
         assert!(all.sending(1, 1, limit).is_none() && all.sending(1, 0, limit).is_some());
     }
 
     #[test]
     fn outcomes_are_kept_from_the_oldest_open_ticket_on_and_up_to_a_limit() {
         let all = forwarded();
-        let apply = |first, last| {
-            let outcomes = (first..=last).map(|index| (LogId::new(1, index), Ok(None)));
-            all.applied(last, outcomes);
-        };
-        let kept = || {
-            let outcomes = &lock(&all.inner).outcomes;
-            (outcomes.front().map(|(index, _)| *index), outcomes.len())
-        };
-
         let older = all.ticket();
-        apply(1, 3);
+        apply(&all, 3, 1..=3);
         let newer = all.ticket();
-        apply(4, 5);
-        assert_eq!(kept(), (Some(1), 5));
+        apply(&all, 5, 4..=5);
+        assert_eq!(kept(&all), 5);
 
         name(&all, older, 1, &[]);
-        assert_eq!(kept(), (Some(4), 2));
+        assert_eq!(kept(&all), 2);
 
-        apply(6, 4 + KEPT as u64);
-        assert_eq!(kept(), (Some(5), KEPT));
-        assert!(newer.after == 3 && all.any());
+        let last = 4 + KEPT as u64;
+        apply(&all, last, 6..=last);
+        assert_eq!(kept(&all), KEPT);
+        assert_eq!(name(&all, newer, 5, &[]).try_recv(), Ok(Ok(50)));
     }
 }

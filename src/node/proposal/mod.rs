@@ -6,6 +6,7 @@ pub(super) mod forwarded;
 pub(super) mod forwarded_change;
 pub(crate) mod open_runs;
 pub(crate) mod ordering;
+pub(crate) mod outcomes;
 pub(crate) mod peer_reply;
 pub(crate) mod pending;
 pub(crate) mod pipeline_reply;

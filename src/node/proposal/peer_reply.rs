@@ -48,6 +48,6 @@ pub(crate) fn answer(
     }
 }
 
-fn applied(first: LogId, response: Bytes) -> ForwardOutcome {
+pub(super) fn applied(first: LogId, response: Bytes) -> ForwardOutcome {
     ForwardOutcome::Applied { index: first.index, term: first.term, response }
 }

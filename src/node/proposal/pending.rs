@@ -68,8 +68,8 @@ pub(crate) enum Reply {
     Pipeline(PipelineReply),
     /// The proposal is a run of a batch.
     Run(RunReply),
-    /// Another node forwarded the proposal; the function encodes the response for it.
-    Peer(ForwardReply, fn(&AnyResponse) -> Vec<u8>),
+    /// Another node forwarded the proposal; the function encodes the response for it, if it needs one.
+    Peer(ForwardReply, Option<fn(&AnyResponse) -> Vec<u8>>),
     /// No caller waits; this takes the response.
     Callback(Box<dyn FnOnce(AnyResponse) + Send>),
 }
@@ -124,7 +124,7 @@ impl PendingProposal {
 
     /// Bytes that it takes in the log.
     pub(crate) fn frame_len(&self) -> usize {
-        run::items(&self.payload, self.count).map(|payload| crate::entry::frame_len(payload.len())).sum()
+        run::single_lens(&self.payload, self.count).map(crate::entry::frame_len).sum()
     }
 
     /// Removes the first `front` commands of a run, and returns them. At least one remains.
@@ -156,11 +156,15 @@ impl PendingProposal {
     }
 
     /// Returns its commands one by one.
-    pub(crate) fn singles(self) -> impl Iterator<Item = Self> {
+    pub(crate) fn singles(mut self) -> impl Iterator<Item = Self> {
+        let payloads = Vec::from_iter(run::singles(&std::mem::take(&mut self.payload), self.count));
         let mut rest = Some(self);
-        std::iter::from_fn(move || match &mut rest {
-            Some(run) if run.count > 1 => Some(run.split_to(1)),
-            _ => rest.take(),
+        payloads.into_iter().filter_map(move |payload| {
+            let single = match &mut rest {
+                Some(run) if run.count > 1 => run.split_to(1),
+                _ => rest.take()?,
+            };
+            Some(Self { payload, ..single })
         })
     }
 
@@ -220,9 +224,9 @@ impl PendingProposal {
             Reply::Pipeline(mut pipeline) => pipeline.send(|| indexed(next())),
             Reply::Run(mut run) => run.send_each(|| indexed(next())),
             Reply::Peer(peer, encode) => {
-                let encoded = |(id, outcome): (LogId, Outcome)| {
-                    (id, outcome.map(|response| response.as_ref().map_or_else(Vec::new, encode)))
-                };
+                let bytes = |response: Option<AnyResponse>| Some(encode?(&response?));
+                let encoded =
+                    |(id, outcome): (LogId, Outcome)| (id, outcome.map(|response| bytes(response).unwrap_or_default()));
                 peer_reply::answer(peer, || encoded(next()), to_peer);
             }
             Reply::Callback(callback) => {
@@ -233,13 +237,25 @@ impl PendingProposal {
         }
     }
 
-    /// Answers a [`Reply::Run`] whose commands were all applied, with a `Vec` of their responses.
-    pub(crate) fn answer_run(self, responses: AnyResponse) {
-        let Reply::Run(mut run) = self.reply else { unreachable!("other replies take each outcome by itself") };
+    /// Whether [`answer_whole`](Self::answer_whole) can answer it.
+    pub(crate) fn takes_whole_answer(&self) -> bool {
+        matches!(self.reply, Reply::Run(_) | Reply::Peer(_, None))
+    }
+
+    /// Answers a run of a batch whose commands were all applied. `responses` has one for each.
+    pub(crate) fn answer_whole<R: Send + 'static>(
+        self,
+        responses: impl Iterator<Item = R>,
+        to_peer: impl FnOnce(PeerAnswer),
+    ) {
         if let Some(position) = &self.position {
             position.settle(true);
         }
-        run.send(RunOutcomes::Applied(self.id.index, responses));
+        match self.reply {
+            Reply::Run(mut run) => run.send(RunOutcomes::Applied(self.id.index, Box::new(Vec::from_iter(responses)))),
+            Reply::Peer(peer, None) => to_peer((peer, peer_reply::applied(self.id, Bytes::new()))),
+            _ => unreachable!("other replies take each outcome by itself"),
+        }
     }
 
     /// Answers that the outcome is unknown.

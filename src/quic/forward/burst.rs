@@ -2,10 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::network::Forward;
 use crate::quic::limits::COPY_BELOW;
 use crate::quic::link::send_queue::splice;
-use crate::types::EntryKind;
-use crate::wire::{Compressor, Extensions, ForwardBatch, ForwardRequest, joined, mark_compressed};
+use crate::types::{EntryKind, run};
+use crate::wire::{Compressor, Extensions, ForwardBatch, ForwardRequest, mark_compressed};
 
 /// A batch ends at this length, since the leader can use none of it until all has arrived.
 const BATCH_BYTES: usize = 32 << 10;
@@ -34,9 +35,13 @@ impl Burst {
         }
     }
 
-    /// Whether a run of several commands is sent as one request. Short runs would compress worse than one batch of all.
-    pub(crate) fn takes_run(&self, payloads: &[u8]) -> bool {
-        self.compressor.is_none() || payloads.len() >= SHORT_RUN
+    /// Whether a run is sent as one request. Short plain runs would compress worse than one batch of all.
+    pub(crate) fn takes_run(&self, forward: &Forward) -> bool {
+        let count = forward.reply.count();
+        match run::joined(&forward.payload, count) {
+            Some(_) => self.joins_runs,
+            None => count == 1 || self.compressor.is_none() || forward.payload.len() >= SHORT_RUN,
+        }
     }
 
     /// Adds the request with the next number. A run or a large payload gets a frame of its own.
@@ -47,8 +52,7 @@ impl Burst {
             }
         } else {
             self.close_batch();
-            let joined = self.joins_runs.then(|| joined::join(payload, request.count)).flatten();
-            self.frame(joined.as_ref().unwrap_or(payload), |len, out| request.encode(len, out));
+            self.frame(payload, |len, out| request.encode(len, out));
         }
     }
 

@@ -384,7 +384,7 @@ impl State {
     fn take(&mut self, burst: &mut Burst, now: Instant) -> u64 {
         let first_id = self.next_id;
         while let Some((forward, deadline)) = self.next_to_leave() {
-            if burst.takes_run(&forward.payload) || forward.reply.count() == 1 {
+            if burst.takes_run(&forward) {
                 self.send(forward, deadline, burst, now);
                 continue;
             }

@@ -212,7 +212,7 @@ impl Links {
 
         let all = &mut self.forwarding;
         let burst = Burst::new(connection.map(|number| all.connections[&number].extensions).unwrap_or_default());
-        let parts = |run: Forward| if burst.takes_run(&run.payload) { vec![run] } else { run.singles().collect() };
+        let parts = |run: Forward| if burst.takes_run(&run) { vec![run] } else { run.singles().collect() };
         let forwards: Vec<_> = forwards.into_iter().flat_map(parts).collect();
 
         let mut requests = Vec::new();

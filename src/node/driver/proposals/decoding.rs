@@ -28,6 +28,8 @@ const SMALL: usize = 32 << 10;
 const EARLY: Micros = 5_000;
 /// After this long, the decoded part of a run goes on without the rest.
 const PART: Duration = Duration::from_millis(1);
+/// The commands of a run between two readings of the clock, which takes as long as decoding a short one.
+const LOOK_EVERY: usize = 8;
 
 /// The version that a command needs, or why it is invalid.
 type Verdict = Result<u16, CommandError>;
@@ -38,22 +40,19 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 struct Job {
     payload: Bytes,
     count: usize,
-    /// Those of the next commands that the driver has not taken yet. The first needs no allocation.
-    verdicts: Mutex<(Option<Verdict>, Vec<Verdict>)>,
+    /// Those of the next commands that the driver has not taken yet.
+    verdicts: Mutex<Vec<Verdict>>,
 }
 
 impl Job {
     /// Decodes the commands while a proposal waits for them, and calls `tell` after each part.
-    fn run(self: Arc<Self>, check: impl Fn(&[u8]) -> Verdict, tell: impl Fn()) {
+    fn run(self: Arc<Self>, checker: Checker, kind: EntryKind, tell: impl Fn()) {
         let mut begun = Instant::now();
-        for (nth, payload) in run::items(&self.payload, self.count).enumerate() {
-            let verdict = check(payload);
-            match &mut *lock(&self.verdicts) {
-                (first @ None, _) => *first = Some(verdict),
-                (_, further) => further.push(verdict),
-            }
-
-            if nth + 1 == self.count || begun.elapsed() >= PART {
+        let mut part = Vec::new();
+        for (nth, verdict) in (1..).zip(checker.verdicts(kind, &self.payload, self.count)) {
+            part.push(verdict);
+            if nth == self.count || looks_at_clock(nth) && begun.elapsed() >= PART {
+                lock(&self.verdicts).append(&mut part);
                 tell();
                 begun = Instant::now();
                 if Arc::strong_count(&self) == 1 {
@@ -64,19 +63,23 @@ impl Job {
     }
 }
 
+/// Whether the clock is read once this many commands of a run are decoded.
+fn looks_at_clock(decoded: usize) -> bool {
+    decoded < LOOK_EVERY || decoded.is_multiple_of(LOOK_EVERY)
+}
+
 impl Decoder {
     pub(crate) fn start(context: &NodeContext) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Weak<Job>>();
         let inbox = Arc::clone(&context.inbox);
         let span = context.labels().span();
-        let machine = context.machine;
-        let large = context.options.large_commands;
+        let checker = Checker::of(context);
         let name = format!("raft-{}-decode", context.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                job.run(|payload| check(machine, large, EntryKind::Command, payload), || inbox.request_turn());
+                job.run(checker, EntryKind::Command, || inbox.request_turn());
             }
         })?;
         Ok(Self(jobs))
@@ -130,9 +133,10 @@ impl Decoding {
     /// Takes the first commands if they are decoded, with the node that forwarded them. Fills in their `verdicts`.
     fn pop_decoded(&mut self, verdicts: &mut Vec<Verdict>) -> Option<(PendingProposal, Option<ReplicaId>)> {
         let first = self.waiting.front_mut()?;
-        let (next, further) = std::mem::take(&mut *lock(&first.job.verdicts));
-        verdicts.push(next?);
-        verdicts.extend(further);
+        verdicts.append(&mut lock(&first.job.verdicts));
+        if verdicts.is_empty() {
+            return None;
+        }
         self.count -= verdicts.len();
         if verdicts.len() < first.proposal.count {
             return Some((first.proposal.split_to(verdicts.len()), first.from));
@@ -181,10 +185,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn decode(&mut self, now: Now, mut proposal: PendingProposal, from: Option<ReplicaId>) {
         let mut verdicts = std::mem::take(&mut self.proposals.decoding.verdicts);
         if self.proposals.decoding.waiting.is_empty() {
-            let NodeContext { machine, options, .. } = &*self.context;
-            let payloads = run::items(&proposal.payload, proposal.count);
-            let payloads = payloads.take_while(|payload| self.decodes_here(now, proposal.kind, payload));
-            verdicts.extend(payloads.map(|payload| check(machine, options.large_commands, proposal.kind, payload)));
+            // The commands of a longer run are all small.
+            let len = if proposal.count == 1 { proposal.payload.len() } else { 0 };
+            let mut unchecked = Checker::of(&self.context).verdicts(proposal.kind, &proposal.payload, proposal.count);
+            while verdicts.len() < proposal.count
+                && (!looks_at_clock(verdicts.len()) || self.decodes_here(now, proposal.kind, len))
+            {
+                verdicts.extend(unchecked.next());
+            }
         }
 
         if verdicts.len() == proposal.count {
@@ -200,17 +208,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.proposals.decoding.verdicts = verdicts;
     }
 
-    fn decodes_here(&self, now: Now, kind: EntryKind, payload: &[u8]) -> bool {
+    fn decodes_here(&self, now: Now, kind: EntryKind, len: usize) -> bool {
         self.proposals.decoding.decoder.is_none()
             || kind != EntryKind::Command
-            || (payload.len() <= SMALL && self.context.clock.now() <= now.mono + EARLY)
+            || (len <= SMALL && self.context.clock.now() <= now.mono + EARLY)
     }
 
     /// Lets a proposal wait for the decoder, or for those before it.
     fn decode_later(&mut self, now: Now, proposal: PendingProposal, from: Option<ReplicaId>) {
         let len = proposal.payload.len();
         let count = proposal.count;
-        let is_quick = count == 1 && self.decodes_here(now, proposal.kind, &proposal.payload);
+        let is_quick = count == 1 && self.decodes_here(now, proposal.kind, len);
         let decoding = &mut self.proposals.decoding;
         let budgets = &self.context.options.budgets;
         let is_over = decoding.count + count > budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes;
@@ -220,8 +228,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         let job = Arc::new(Job { payload: proposal.payload.clone(), count, verdicts: Mutex::default() });
         if is_quick || decoding.decoder.as_ref().is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
-            let NodeContext { machine, options, .. } = &*self.context;
-            Arc::clone(&job).run(|payload| check(machine, options.large_commands, proposal.kind, payload), || ());
+            Arc::clone(&job).run(Checker::of(&self.context), proposal.kind, || ());
         }
         self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
         decoding.count += count;
@@ -264,24 +271,39 @@ fn fit_for_log(proposal: PendingProposal, max_entry_bytes: usize) -> Option<Pend
 
 /// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
 /// a newer release may have made it.
-fn check(machine: &MachineInfo, may_be_large: bool, kind: EntryKind, payload: &[u8]) -> Verdict {
-    let wrong = |field: &str, why: String| CommandError { field: field.to_owned(), why };
-    match kind {
-        EntryKind::Command => {
-            let (_, command) = envelope::open(payload)?;
-            let (len, limit) = envelope::measure(command.len(), may_be_large);
-            if len > limit {
-                let why = format!("over {limit} bytes encoded");
-                return Err(wrong("command", why));
-            }
-            (machine.needed_version)(command)
-        }
-        EntryKind::System => match SystemEntry::decode(payload) {
-            Ok(_) => Ok(1),
-            Err(why) => Err(wrong("entry", why.to_string())),
-        },
-        EntryKind::Noop | EntryKind::Configuration => {
-            Err(wrong("entry", "of a kind that is never proposed".to_owned()))
-        }
+#[derive(Clone, Copy)]
+struct Checker {
+    machine: &'static MachineInfo,
+    may_be_large: bool,
+}
+
+impl Checker {
+    fn of(context: &NodeContext) -> Self {
+        Self { machine: context.machine, may_be_large: context.options.large_commands }
     }
+
+    /// Decodes each entry of a proposal when its verdict is asked for.
+    fn verdicts(self, kind: EntryKind, payload: &[u8], count: usize) -> impl Iterator<Item = Verdict> {
+        let is_joined = run::joined(payload, count).is_some();
+        run::items(payload, count).map(move |item| match kind {
+            EntryKind::Command if is_joined => self.check_command(item),
+            EntryKind::Command => self.check_command(envelope::open(item)?.1),
+            EntryKind::System => SystemEntry::decode(item).map(|_| 1).map_err(|why| wrong("entry", why.to_string())),
+            EntryKind::Noop | EntryKind::Configuration => {
+                Err(wrong("entry", "of a kind that is never proposed".to_owned()))
+            }
+        })
+    }
+
+    fn check_command(self, command: &[u8]) -> Verdict {
+        let (len, limit) = envelope::measure(command.len(), self.may_be_large);
+        if len > limit {
+            return Err(wrong("command", format!("over {limit} bytes encoded")));
+        }
+        (self.machine.needed_version)(command)
+    }
+}
+
+fn wrong(field: &str, why: String) -> CommandError {
+    CommandError { field: field.to_owned(), why }
 }

@@ -17,7 +17,7 @@ use crate::node::proposal::ordering::new_number;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::proposer::{Label, Proposer};
 use crate::node::proposal::trace::{self, Trace};
-use crate::types::{Limit, Micros, NodeId, ReplicaId};
+use crate::types::{Limit, Micros, NodeId, ReplicaId, run};
 use crate::wal::Medium;
 use crate::wire::query::{ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY};
 
@@ -153,7 +153,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
-        let reply = Reply::Peer(reply, self.context.machine.response_to_peer);
+        // The sender of joined commands takes their responses from its own applier.
+        let encode = run::joined(&payload, count).is_none().then_some(self.context.machine.response_to_peer);
+        let reply = Reply::Peer(reply, encode);
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.count = count;
         proposal.position = position;

@@ -38,14 +38,14 @@ impl Queue {
         self.proposals.iter()
     }
 
-    /// The payload of each entry.
-    pub(super) fn payloads(&self) -> impl Iterator<Item = &[u8]> {
-        self.iter().flat_map(|proposal| run::items(&proposal.payload, proposal.count))
+    /// The bytes that each entry takes in the log.
+    fn frame_lens(&self) -> impl Iterator<Item = usize> {
+        self.iter().flat_map(|proposal| run::single_lens(&proposal.payload, proposal.count)).map(frame_len)
     }
 
     /// Bytes that the first entry takes in the log, or 0.
     pub(super) fn first_bytes(&self) -> usize {
-        self.payloads().next().map_or(0, |payload| frame_len(payload.len()))
+        self.frame_lens().next().unwrap_or(0)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -54,8 +54,8 @@ impl Queue {
 
     /// How many of the first `most` entries fit into `room` bytes.
     pub(super) fn fitting(&self, most: usize, mut room: usize) -> usize {
-        let fits = self.payloads().take(most).take_while(|payload| {
-            let left = room.checked_sub(frame_len(payload.len()));
+        let fits = self.frame_lens().take(most).take_while(|len| {
+            let left = room.checked_sub(*len);
             room = left.unwrap_or(0);
             left.is_some()
         });

@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use super::{NOOP, bind, certs, follow, take, undriven_with};
-use crate::error::ProposeError;
 use crate::node::RaftNode;
 use crate::node::apply::apply_time::Work;
 use crate::node::proposal::envelope;
+use crate::router::{CommandOutput, Outcome, RouterResponse};
 use crate::types::{EntryKind, run};
 
 const COMMANDS: usize = 10_000;
+
+fn response() -> RouterResponse {
+    RouterResponse { index: 1, term: 1, time_ms: 0, duplicate: false, outcome: Outcome::Unchanged(CommandOutput::None) }
+}
 
 /// Reports each command as applied. Notes the length of each run, and the most numbers that were in flight.
 async fn answer(node: &RaftNode, runs: &mut Vec<usize>, widest: &mut u64) -> ! {
@@ -22,11 +26,12 @@ async fn answer(node: &RaftNode, runs: &mut Vec<usize>, widest: &mut u64) -> ! {
             }
 
             runs.push(proposal.count);
-            for payload in run::items(&proposal.payload, proposal.count) {
-                let at = envelope::open(payload).expect("an envelope").0.expect("in a session");
+            for payload in run::singles(&proposal.payload, proposal.count) {
+                let at = envelope::open(&payload).expect("an envelope").0.expect("in a session");
                 *widest = (*widest).max(at.seq - at.floor + 1);
             }
-            proposal.answer(Err(ProposeError::AnswerNotKept));
+            let responses = std::iter::repeat_with(response).take(proposal.count);
+            proposal.answer_whole(responses, drop);
         }
     }
 }

@@ -123,16 +123,17 @@ impl<W: Workload> Clients<W> {
         (life, deadline): (u64, Micros),
         route: Route,
     ) {
-        let pipeline = (commands.len() > 1).then(|| self.pipelines.open());
-        for command in commands {
-            let Some(pipeline) = &pipeline else {
+        if commands.len() <= 1 {
+            for command in commands {
                 self.sessions.put(invariants, context, (life, deadline), route, command).awaited_by = Some(nth);
-                continue;
-            };
+            }
+            return;
+        }
 
-            let Encoded { id, at, payload } = command;
+        let payloads = commands.iter().map(|command| command.payload.clone()).collect();
+        let answers = self.pipelines.submit_round(context, payloads, deadline, route);
+        for (Encoded { id, at, .. }, answer) in commands.into_iter().zip(answers) {
             invariants.attempt(id);
-            let answer = self.pipelines.submit(pipeline, context, payload, deadline, route);
             let request = Request { node: context.me.node, life, deadline, answer };
             let attempt = Attempt { request, route, id, session: at.session, seq: at.seq, awaited_by: Some(nth) };
             self.sessions.attempts.push(attempt);
