@@ -67,7 +67,7 @@ const RESERVED_FILES: u64 = 128;
 /// Connections of a listener for operators on this machine, whom other clients must not crowd out.
 const LOCAL_CONNECTIONS: usize = 16;
 /// The default limit of a request at a node with large commands. It has room for the fields around a command.
-const MAX_LARGE_MESSAGE: usize = MAX_LARGE_COMMAND + (1 << 20);
+pub(crate) const MAX_LARGE_MESSAGE: usize = MAX_LARGE_COMMAND + (1 << 20);
 /// How long calls in progress may take once the edge is closing.
 const DRAIN: Duration = Duration::from_secs(3);
 

@@ -502,5 +502,8 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
     let no_secret = "[node]\nid = 1\ndata_dir = 'data'\n[peers]\nlist = [{ id = 1, addr = '127.0.0.1:1' }]\n";
     fs::write(shop.path("node.toml"), no_secret).expect("written");
     assert!(shop.refusal("plain config check -c node.toml").contains("`certs secret`"));
+    fs::write(shop.path("node.toml"), no_secret.replace("[peers]", "large_commands = true\n[peers]")).expect("written");
+    let shown = stdout(&shop.run("plain config check -c node.toml"));
+    assert!(shown.contains("max_message_bytes = 17825792    # default"), "{shown}");
     assert!(stdout(&shop.run("typed completions fish")).contains("complete -c shop "));
 }

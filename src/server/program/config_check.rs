@@ -5,6 +5,7 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::output::{self, FormatArgs, note, say};
+use crate::grpc::serve::MAX_LARGE_MESSAGE;
 use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
@@ -37,7 +38,11 @@ enum ConfigCommand {
 
 pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     let ConfigCommand::Check { settings, format } = args.command;
-    let (config, origins) = host.load(settings)?;
+    let (mut config, origins) = host.load(settings)?;
+    // The usual default would lower the limit for an operator who copies it into the file.
+    if config.node.large_commands {
+        config.edge.max_message_bytes.get_or_insert(MAX_LARGE_MESSAGE);
+    }
 
     let mut all = Table::try_from(&config).context("the settings")?;
     if let (Some(_), Some(Value::Table(peers))) = (&config.peers.secret, all.get_mut("peers")) {
