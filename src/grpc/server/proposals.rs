@@ -95,6 +95,11 @@ impl<T> Proposals<T> {
         }
     }
 
+    /// Whether no further ordered command can enter the log.
+    pub(crate) fn is_broken(&self) -> bool {
+        self.pipeline.is_broken()
+    }
+
     /// Waits for outcomes, and passes each to `answer`. It is cancel safe.
     pub(crate) async fn finish(&mut self, mut answer: impl FnMut(T, IndexedOutcome)) {
         let take = |ticket, outcome| {

@@ -14,7 +14,7 @@ use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::panics::guarded;
-use crate::node::proposal::command_run::{RunAnswer, RunOutcomes, typed};
+use crate::node::proposal::command_run::{RunAnswer, RunOutcomes, into_typed};
 use crate::node::proposal::envelope::{self, decode_proposed};
 use crate::node::proposal::short_bytes::Draft;
 use crate::node::untyped::response::AnyResponse;
@@ -40,8 +40,10 @@ type WatchCheck = dyn Fn(&Caller, &str) -> Result<(), String> + Send + Sync;
 pub(super) type Accepted = (usize, Result<Draft, CommandError>);
 /// The index of a command and its encoded response.
 pub(super) type EncodedOutcome = Result<(LogIndex, Option<Vec<u8>>), ProposeError>;
-/// Counts the outcomes of commands with these kinds for the metrics, and passes on each.
-type ReadAnswer = fn(&AnyNode, RunAnswer, &[usize], &mut dyn FnMut(EncodedOutcome));
+/// Encodes each response only when it is taken.
+pub(super) type EncodedOutcomes = Box<dyn Iterator<Item = EncodedOutcome> + Send>;
+/// Counts the outcomes of commands with these kinds for the metrics, and returns them.
+type ReadAnswer = fn(&AnyNode, RunAnswer, &[usize]) -> EncodedOutcomes;
 
 /// A command as a client has sent it.
 pub(super) struct ClientCommand<'a> {
@@ -237,24 +239,17 @@ impl Handlers {
     }
 }
 
-fn read_answer<S: StateMachine>(
-    node: &AnyNode,
-    answer: RunAnswer,
-    kinds: &[usize],
-    take: &mut dyn FnMut(EncodedOutcome),
-) {
+fn read_answer<S: StateMachine>(node: &AnyNode, answer: RunAnswer, kinds: &[usize]) -> EncodedOutcomes {
     node.count_answer::<S>(&answer, kinds);
     let encode = |response: &S::Response| guarded("encode_response", || S::encode_response(response)).unwrap_or(None);
     match answer.outcomes {
         RunOutcomes::Applied(first, responses) => {
-            for (index, response) in (first..).zip(typed::<S::Response>(&*responses)) {
-                take(Ok((index, encode(response))));
-            }
+            let responses = (first..).zip(into_typed::<S::Response>(responses));
+            Box::new(responses.map(move |(index, response)| Ok((index, encode(&response)))))
         }
         RunOutcomes::Each(outcomes) => {
-            for outcome in outcomes {
-                take(outcome.map(|(index, response)| (index, encode(response.typed()))));
-            }
+            let encoded = move |(index, response): (_, AnyResponse)| (index, encode(response.typed()));
+            Box::new(outcomes.into_iter().map(move |outcome| outcome.map(encoded)))
         }
     }
 }

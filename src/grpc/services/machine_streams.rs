@@ -72,7 +72,6 @@ impl MachineStreams {
             caller,
             origin,
             proposals: Proposals::new(machine.node.clone(), deadline.proposer()),
-            has_refused: false,
         };
         let mut response = self.0.streams.open(commands, inbox)?;
         response.metadata_mut().insert(TAKES_RUNS, 1_u16.into());
@@ -154,8 +153,6 @@ struct CommandStream {
     caller: Caller,
     origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
-    /// Whether an ordered command has failed its checks, so that no later one is appended.
-    has_refused: bool,
 }
 
 impl CommandStream {
@@ -176,8 +173,8 @@ impl CommandStream {
             let late = ProposeError::Deadline;
             return Err(sessions::failed(&machine.node, late, deadline));
         }
-        // It would use up the quota for which the refused command waits.
-        if self.has_refused && !item.unordered && !machine.handlers.throttles.is_empty() {
+        // It would use up the caller's quota, although it cannot enter the log.
+        if !machine.handlers.throttles.is_empty() && !item.unordered && self.proposals.is_broken() {
             return Err(sessions::failed(&machine.node, ProposeError::Overtaking, deadline));
         }
         if item.session.is_some() && !item.founding.is_empty() {
@@ -234,7 +231,6 @@ impl Calls for CommandStream {
             match learnt.and_then(|()| self.accept(item, encoded.len(), deadline, own_founding)) {
                 Ok(proposal) => self.proposals.submit((call, deadline), proposal).await,
                 Err(status) => {
-                    self.has_refused |= !unordered;
                     self.proposals.note_refusal(unordered);
                     call.answer(Err(status), outbox);
                 }

@@ -1,6 +1,7 @@
 //! The method `SubmitRuns`: the commands of batches, which are checked one by one, but travel and are answered as runs.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::Peekable;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -8,8 +9,9 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
-use super::handlers::{ClientCommand, EncodedOutcome, Origin};
+use super::handlers::{ClientCommand, EncodedOutcome, EncodedOutcomes, Origin};
 use super::inbox::Inbox;
+use super::machine::MachineService;
 use super::sessions;
 use super::stream_items::{OpenCall, Shared, cancelled};
 use crate::config::limits::WIDE_SESSION_WINDOW;
@@ -49,6 +51,8 @@ pub(super) struct RunStream {
     next_ticket: usize,
     sink: RunSink,
     answers: mpsc::UnboundedReceiver<RunAnswer>,
+    /// The answer whose outcomes are being sent. They stay in flight until then, and no command starts meanwhile.
+    sending: Option<Sending>,
     in_flight: InFlight,
     /// How many of those commands have a [long deadline](deadline_class).
     patient: usize,
@@ -81,6 +85,17 @@ struct OpenRun {
     _share: Share,
 }
 
+/// An answer whose responses are encoded as the caller takes them.
+struct Sending {
+    /// That of its run.
+    ticket: usize,
+    /// The position of the first command of `outcomes`.
+    next: usize,
+    outcomes: Peekable<EncodedOutcomes>,
+    /// A part that takes several messages.
+    long: Option<Part>,
+}
+
 /// Outcomes of consecutive commands that are sent as one.
 struct Part {
     commands: Range<usize>,
@@ -92,6 +107,8 @@ struct Responses {
     index: LogIndex,
     lengths: Vec<i32>,
     data: Vec<u8>,
+    /// The bytes of `data` that have left in earlier messages.
+    sent: usize,
 }
 
 impl RunStream {
@@ -108,13 +125,19 @@ impl RunStream {
             next_ticket: 0,
             sink,
             answers,
+            sending: None,
             in_flight: InFlight { count: 0, bytes: 0 },
             patient: 0,
         }
     }
 
     /// Makes the checks that hold for all commands of a run. Returns the place of the first one in its session.
-    async fn admit(&self, item: &RunItem, deadline: Deadline) -> Result<Option<InSession>, Status> {
+    async fn admit(
+        machine: &MachineService,
+        caller: &Caller,
+        item: &RunItem,
+        deadline: Deadline,
+    ) -> Result<Option<InSession>, Status> {
         let count = item.lengths.len();
         if !(1..=MAX_COMMANDS).contains(&count) {
             return Err(invalid("lengths", format!("are {count}, but a run has 1 to {MAX_COMMANDS} commands")));
@@ -129,13 +152,12 @@ impl RunStream {
             return Err(invalid("session.seq", "leaves no numbers for the further commands"));
         }
 
-        let machine = &self.shared.machine;
         if !item.founding.is_empty() {
             sessions::compare_foundings(&machine.node, machine.node.founding(), founding::from_bytes(&item.founding))?;
         }
         machine.learn_session(Some(first.session), deadline).await?;
         // This is done once, so all commands are in one session even if the secret changes between them.
-        machine.position(&self.caller, item.session, deadline)
+        machine.position(caller, item.session, deadline)
     }
 
     /// Checks the next `count` commands of a run, and adds them to `runs`. It ends at one that is refused.
@@ -149,6 +171,10 @@ impl RunStream {
         }
         if deadline.left().is_zero() {
             return Err(failed(ProposeError::Deadline));
+        }
+        // They would use up the caller's quota, although none of them can enter the log.
+        if run.pipeline.is_broken() {
+            return Err(failed(ProposeError::Overtaking));
         }
 
         let limit = self.shared.max_message;
@@ -175,6 +201,7 @@ impl RunStream {
 
     /// Proposes up to `count` further commands of a run, and refuses the whole rest behind one that fails its checks.
     async fn start_piece(&mut self, run: &mut Unstarted, count: usize, outbox: &mut Outbox) {
+        debug_assert!(self.sending.is_none(), "a refusal would come between the messages of a part");
         let begin = run.next;
         let mut runs = RunBuilder::new(count);
         let checked = self.check(run, count, &mut runs);
@@ -204,29 +231,35 @@ impl RunStream {
         self.backlog -= run.next - begin;
     }
 
-    fn take_answer(&mut self, answer: RunAnswer, outbox: &mut Outbox) {
+    fn open_answer(&self, answer: RunAnswer) -> Sending {
         let (&ticket, open) = self.open.range(..=answer.first).next_back().expect("its run lacks this outcome");
-        let first = answer.first - ticket;
-
-        let mut parts: Vec<Part> = Vec::new();
-        let mut next = first;
+        let next = answer.first - ticket;
         let machine = &self.shared.machine;
-        (machine.handlers.read_answer)(&machine.node, answer, &open.kinds[first..], &mut |outcome| {
-            if !parts.last().is_some_and(|part| part.goes_on_with(&outcome)) {
-                let empty =
-                    |(index, _): &(LogIndex, _)| Responses { index: *index, lengths: Vec::new(), data: Vec::new() };
-                parts.push(Part { commands: next..next, outcome: outcome.as_ref().map(empty).map_err(Clone::clone) });
-            }
-            next += 1;
-            parts.last_mut().expect("there is one").push(outcome.ok().and_then(|(_, response)| response));
-        });
+        let outcomes = (machine.handlers.read_answer)(&machine.node, answer, &open.kinds[next..]);
+        Sending { ticket, next, outcomes: outcomes.peekable(), long: None }
+    }
 
-        let answered = next - first;
-        self.in_flight.count -= answered;
-        self.in_flight.bytes -= answered * open.mean_bytes;
-        self.patient -= if open.is_patient { answered } else { 0 };
-        for part in parts {
-            self.send_part(ticket, part, outbox);
+    /// Sends at most one message of an answer, and keeps the rest.
+    fn send_next(&mut self, mut answer: Sending, outbox: &mut Outbox) {
+        let Some(mut part) = answer.long.take().or_else(|| answer.next_part()) else {
+            return;
+        };
+
+        let open = &self.open[&answer.ticket];
+        if let Some(data) = part.take_front() {
+            let front = CallOutcome { id: open.call.id, data: Some(data), more: true, ..CallOutcome::default() };
+            outbox.push(|fields| front.encode_raw(fields.0));
+            answer.long = Some(part);
+        } else {
+            let count = part.commands.len();
+            self.in_flight.count -= count;
+            self.in_flight.bytes -= count * open.mean_bytes;
+            self.patient -= if open.is_patient { count } else { 0 };
+            self.send_part(answer.ticket, part, outbox);
+        }
+
+        if answer.long.is_some() || answer.outcomes.peek().is_some() {
+            self.sending = Some(answer);
         }
     }
 
@@ -244,14 +277,8 @@ impl RunStream {
         let mut run = RunPart { first: commands.start as u32, count: commands.len() as u32, ..RunPart::default() };
         let mut message = CallOutcome { id, ..CallOutcome::default() };
         match outcome {
-            Ok(Responses { index, lengths, mut data }) => {
-                // The pieces keep their place among the run's other outcomes, which have the same id.
-                let front = data.len().saturating_sub(1) / MESSAGE_BYTES * MESSAGE_BYTES;
-                for piece in data[..front].chunks(MESSAGE_BYTES) {
-                    let piece = CallOutcome { id, data: Some(piece.to_vec()), more: true, ..CallOutcome::default() };
-                    outbox.push(|fields| piece.encode_raw(fields.0));
-                }
-                data.drain(..front);
+            Ok(Responses { index, lengths, mut data, sent }) => {
+                data.drain(..sent);
                 message.data = Some(data);
                 message.at = Some(ReadAt { index, ..ReadAt::default() });
                 run.lengths = lengths;
@@ -274,7 +301,32 @@ impl RunStream {
     }
 }
 
+impl Sending {
+    fn next_part(&mut self) -> Option<Part> {
+        let empty =
+            |(index, _): &(LogIndex, _)| Responses { index: *index, lengths: Vec::new(), data: Vec::new(), sent: 0 };
+        let first = self.outcomes.next()?;
+        let mut part = Part { commands: self.next..self.next, outcome: first.as_ref().map(empty).map_err(Clone::clone) };
+        part.push(first);
+        while let Some(outcome) = self.outcomes.next_if(|outcome| part.goes_on_with(outcome)) {
+            part.push(outcome);
+        }
+        self.next = part.commands.end;
+        Some(part)
+    }
+}
+
 impl Part {
+    /// Takes the next bytes of its responses, unless all the rest fits in one message.
+    fn take_front(&mut self) -> Option<Vec<u8>> {
+        let Responses { data, sent, .. } = self.outcome.as_mut().ok()?;
+        let rest = &data[*sent..];
+        (rest.len() > MESSAGE_BYTES).then(|| {
+            *sent += MESSAGE_BYTES;
+            rest[..MESSAGE_BYTES].to_vec()
+        })
+    }
+
     /// Whether this outcome of the next command belongs to it.
     fn goes_on_with(&self, next: &EncodedOutcome) -> bool {
         match (&self.outcome, next) {
@@ -288,9 +340,9 @@ impl Part {
         }
     }
 
-    fn push(&mut self, response: Option<Vec<u8>>) {
+    fn push(&mut self, outcome: EncodedOutcome) {
         self.commands.end += 1;
-        if let Ok(Responses { lengths, data, .. }) = &mut self.outcome {
+        if let (Ok(Responses { lengths, data, .. }), Ok((_, response))) = (&mut self.outcome, outcome) {
             // No client reads a response whose length does not fit.
             let response = response.filter(|response| i32::try_from(response.len()).is_ok());
             lengths.push(response.as_ref().map_or(-1, |response| response.len() as i32));
@@ -315,7 +367,7 @@ impl Calls for RunStream {
             };
             let call = OpenCall { id: item.id, metrics: shared.submit_metrics.begin(), _room: self.inbox.room() };
             let deadline = Deadline::after(arrival, deadline::of_item(item.timeout_ms));
-            let first = match self.admit(&item, deadline).await {
+            let first = match Self::admit(&shared.machine, &self.caller, &item, deadline).await {
                 Ok(first) => first,
                 Err(status) => {
                     call.answer(Err(status), outbox);
@@ -367,12 +419,14 @@ impl Calls for RunStream {
     }
 
     async fn finish(&mut self, outbox: &mut Outbox) {
-        let answer = self.answers.recv().await.expect("the stream keeps a sender");
-        self.take_answer(answer, outbox);
+        if self.sending.is_none() {
+            let answer = self.answers.recv().await.expect("the stream keeps a sender");
+            self.sending = Some(self.open_answer(answer));
+        }
         while !outbox.is_crowded()
-            && let Ok(answer) = self.answers.try_recv()
+            && let Some(answer) = self.sending.take().or_else(|| self.answers.try_recv().ok().map(|next| self.open_answer(next)))
         {
-            self.take_answer(answer, outbox);
+            self.send_next(answer, outbox);
         }
     }
 

@@ -195,6 +195,11 @@ impl UntypedPipeline {
     pub(crate) fn abort(&self) {
         self.line.stream.abort();
     }
+
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_broken(&self) -> bool {
+        self.line.is_broken()
+    }
 }
 
 impl Line {
@@ -222,6 +227,12 @@ impl Line {
             ..PendingProposal::new(EntryKind::Command, payload, reply, deadline)
         };
         self.queue(proposal, None);
+    }
+
+    /// Whether it refuses all further ordered commands.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_broken(&self) -> bool {
+        self.stream.is_broken()
     }
 
     fn forwards(&self, options: ProposeOptions) -> bool {

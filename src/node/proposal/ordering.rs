@@ -59,6 +59,12 @@ impl OrderedStream {
         self.break_at(self.next());
     }
 
+    /// Whether nothing that joins the stream now can enter the log.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_broken(&self) -> bool {
+        self.broken_at.load(Ordering::Acquire) != u64::MAX
+    }
+
     fn break_at(&self, position: u64) {
         self.broken_at.fetch_min(position, Ordering::AcqRel);
     }
