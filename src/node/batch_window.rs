@@ -84,10 +84,10 @@ impl BatchWindow {
         self.is_open.store(is_open, Ordering::Relaxed);
     }
 
-    /// What the state machine applies within [`WORK`], or 0 while that is unknown.
+    /// What the state machine applies within this `time`, or 0 while that is unknown.
     #[cfg(feature = "grpc")]
-    pub(crate) fn quick_commands(&self) -> usize {
-        self.commands.load(Ordering::Relaxed)
+    pub(crate) fn applied_within(&self, time: Duration) -> usize {
+        (self.commands.load(Ordering::Relaxed) as f64 * time.div_duration_f64(WORK)) as usize
     }
 
     pub(crate) fn enter(&self) -> Share {

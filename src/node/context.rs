@@ -97,6 +97,8 @@ pub(crate) struct NodeContext {
     /// The commands that may wait for one sync of the log without holding each other up.
     /// The driver writes it for the client edge.
     pub(super) commands_per_sync: Arc<AtomicU64>,
+    /// How long the last sync of the log took, in microseconds. The driver writes it for the client edge.
+    pub(super) last_sync_us: AtomicU64,
     /// What is in use of each budget, for leak tests. Each part declares its own here.
     pub(crate) in_use: InUse,
     /// Digests of the state at certain indexes. The applier notes them, and the driver takes them.
@@ -215,6 +217,7 @@ impl NodeContext {
             apply_time: ApplyTime::default(),
             batch_window: BatchWindow::new(budgets.queued),
             commands_per_sync: Arc::default(),
+            last_sync_us: AtomicU64::new(0),
             in_use,
             digests: StateDigests::new(options.digest_every.unwrap_or(limits::DIGEST_EVERY)),
             options,
@@ -273,6 +276,15 @@ impl NodeContext {
     /// Starts the timer of a command of this kind that is proposed here.
     pub(crate) fn time_proposal(&self, kind: usize) -> ProposalTimer {
         self.proposal_metrics.start(kind)
+    }
+
+    /// About how long a command spends on links and disks. It may wait for one sync before its own, and a follower
+    /// needs a second round trip to forward it.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn commit_time(&self) -> std::time::Duration {
+        let leader = self.published().leader;
+        let once = self.links.commit_round_trip(leader) + self.last_sync_us.load(Ordering::Relaxed);
+        std::time::Duration::from_micros(2 * once)
     }
 
     /// The driver's status as of its last turn.

@@ -350,7 +350,7 @@ impl Starter {
     fn room_of_name(&mut self, in_flight: InFlight) -> usize {
         self.of_name.as_mut().map_or(usize::MAX, |(window, node)| {
             window.hold(in_flight.count, in_flight.bytes);
-            window.room(node.context().batch_window.quick_commands())
+            window.room(node)
         })
     }
 

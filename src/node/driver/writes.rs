@@ -167,6 +167,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let took = self.health.disk.without_pauses(took);
             syncs.record(took.as_secs_f64());
             self.publish_commands_per_sync(took);
+            self.context.last_sync_us.store(took.as_micros() as u64, Relaxed);
             // A job that ends within a large write completes none, but shows that the disk works.
             self.health.disk.note_answer(now.mono);
         }

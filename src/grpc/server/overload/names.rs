@@ -6,16 +6,17 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
 
 use super::tally::Tally;
 use crate::concurrency::lock;
 use crate::grpc::identity::{Authentication, Role};
+use crate::node::AnyNode;
 use crate::types::run;
 
-/// A name may have this many times the commands in flight that the state machine applies quickly. The rest of their
-/// way takes longer than that.
-const QUICK_TIMES: usize = 8;
+/// How long the commands of a name may keep the state machine busy, beyond the time that they spend on links and disks.
+const WORK: Duration = Duration::from_millis(16);
 /// The most commands of a name, however quickly they are applied.
 const MOST_COMMANDS: usize = 8192;
 /// The most bytes of those commands.
@@ -34,7 +35,9 @@ pub(crate) struct Names {
 #[derive(Debug)]
 pub(crate) struct Name {
     among_all: Tally,
-    among_writers: Tally,
+    writers: Tally,
+    /// An operator has it only from its first stream or batch of commands on, since most of them just watch.
+    among_writers: OnceLock<Tally>,
     /// The virtual time at which the last turn ends that one of its busy flows has asked for.
     finish: AtomicU64,
     commands: Tally,
@@ -58,7 +61,8 @@ impl Names {
         let name = entry.upgrade().unwrap_or_else(|| {
             Arc::new(Name {
                 among_all: self.all.part(1),
-                among_writers: self.writers.part(may_write.into()),
+                writers: self.writers.part(0),
+                among_writers: OnceLock::new(),
                 finish: AtomicU64::new(0),
                 commands: Tally::default(),
                 bytes: Tally::default(),
@@ -66,11 +70,18 @@ impl Names {
             })
         });
         *entry = Arc::downgrade(&name);
+        if role == Role::Writer {
+            name.count_as_writer();
+        }
         Some(name)
     }
 }
 
 impl Name {
+    fn count_as_writer(&self) {
+        self.among_writers.get_or_init(|| self.writers.part(1));
+    }
+
     /// The earliest start time of a turn for one of its busy flows.
     pub(super) fn earliest_turn(&self) -> u64 {
         if self.among_all.total() > 1 { self.finish.load(Relaxed) } else { 0 }
@@ -93,6 +104,7 @@ pub(crate) struct NameWindow {
 
 impl NameWindow {
     pub(crate) fn new(name: Arc<Name>) -> Self {
+        name.count_as_writer();
         Self { commands: name.commands.part(0), bytes: name.bytes.part(0), senders: name.senders.part(0), name }
     }
 
@@ -103,10 +115,15 @@ impl NameWindow {
         self.senders.set(commands.min(1));
     }
 
-    /// How many more commands it may start, if the state machine applies `quick` ones in a short time. That is 0 only
-    /// if it has some in flight, so no stream has to wake another.
-    pub(crate) fn room(&self, quick: usize) -> usize {
-        if self.name.among_writers.total() <= 1 {
+    /// How many more commands it may start. That is 0 only if it has some in flight, so no stream has to wake another.
+    pub(crate) fn room(&self, node: &AnyNode) -> usize {
+        let context = node.context();
+        self.room_within(|| context.batch_window.applied_within(WORK + context.commit_time()))
+    }
+
+    /// The same for a name that may have `size` commands, within the fixed limits.
+    fn room_within(&self, size: impl FnOnce() -> usize) -> usize {
+        if self.name.writers.total() <= 1 {
             return usize::MAX;
         }
         let least = usize::from(self.commands.own() == 0);
@@ -115,7 +132,7 @@ impl NameWindow {
         }
 
         // A stream gets its equal part although others hold the window, but only until that is filled twice.
-        let size = (quick * QUICK_TIMES).clamp(run::MAX_COUNT, MOST_COMMANDS);
+        let size = size().clamp(run::MAX_COUNT, MOST_COMMANDS);
         let total = self.commands.total();
         let part = (size / (self.senders.total() + least)).saturating_sub(self.commands.own());
         size.saturating_sub(total).max(part.min((2 * size).saturating_sub(total))).max(least)
@@ -135,10 +152,10 @@ mod tests {
     use super::*;
 
     /// Streams that each start as many commands of `len` bytes as they may. Returns them with the sum.
-    fn flood(name: &Arc<Name>, streams: usize, quick: usize, len: usize) -> (Vec<NameWindow>, usize) {
+    fn flood(name: &Arc<Name>, streams: usize, size: usize, len: usize) -> (Vec<NameWindow>, usize) {
         let start = |_| {
             let mut window = NameWindow::new(Arc::clone(name));
-            let commands = window.room(quick).min(4096);
+            let commands = window.room_within(|| size).min(4096);
             window.hold(commands, commands * len);
             window
         };
@@ -161,14 +178,28 @@ mod tests {
     }
 
     #[test]
+    fn an_operator_counts_as_a_writer_only_once_it_has_sent_commands() {
+        let names = Names::default();
+        let busy = names.writer("busy");
+        let role = Role::Operator;
+        let operator = names.of(&Authentication::Client { name: "top".into(), role }, role).expect("it has a name");
+        assert_eq!(flood(&busy, 1, 0, 1).1, 4096);
+
+        assert_eq!(flood(&operator, 1, 0, 1).1, 256);
+        assert_eq!(flood(&busy, 1, 0, 1).1, 256);
+        drop(operator);
+        assert_eq!(flood(&busy, 1, 0, 1).1, 4096);
+    }
+
+    #[test]
     fn further_streams_give_a_name_little_more_and_take_nothing_from_another() {
         let names = Names::default();
         let [busy, quiet] = ["busy", "quiet"].map(|name| names.writer(name));
-        for (quick, size) in [(2, 256), (100, 800), (1 << 15, MOST_COMMANDS)] {
-            let (streams, commands) = flood(&busy, 50, quick, 1);
+        for (applied, size) in [(16, 256), (800, 800), (1 << 15, MOST_COMMANDS)] {
+            let (streams, commands) = flood(&busy, 50, applied, 1);
             assert!((size..=2 * size + 50).contains(&commands), "{commands} beside {size}");
-            assert_eq!(streams[0].room(quick), 0);
-            assert_eq!(NameWindow::new(Arc::clone(&quiet)).room(quick), size);
+            assert_eq!(streams[0].room_within(|| applied), 0);
+            assert_eq!(NameWindow::new(Arc::clone(&quiet)).room_within(|| applied), size);
         }
         assert_eq!(flood(&busy, 50, 1 << 15, 1024).1, 4096 + 49, "their bytes are too many");
     }
