@@ -23,7 +23,8 @@ use crate::grpc::details::{is_of_host, of_host};
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::{Invalid, MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
-use crate::state_machine::{StateMachine, read_response, to_bytes};
+use crate::state_machine::queries::{read_answer, with_marks};
+use crate::state_machine::{StateMachine, to_bytes};
 use crate::types::LogIndex;
 
 impl Client {
@@ -119,7 +120,7 @@ impl Client {
                 until,
             };
             let timeout_ms = timeout_ms(Instant::now(), until);
-            link.queries.route(call, |item| write_query(item, query, options, timeout_ms, founding))
+            link.queries.route(call, |item| write_query(item, query, options, timeout_ms, founding, encoding.reads_marks))
         });
 
         let link = link.clone();
@@ -157,9 +158,19 @@ impl Client {
             field: field.to_owned(),
             why: error.to_string(),
         };
-        let query = to_bytes(&query).map_err(|error| invalid("query", error))?;
-        let read = self.query_any_node(query, consistency, encoding).await?;
-        let answer = read_response(&read.answer).map_err(|error| invalid("answer", error))?;
+        let plain = to_bytes(&query).map_err(|error| invalid("query", error))?;
+        let marked = with_marks(&query, &plain).map_err(|error| invalid("query", error))?;
+
+        let ask = |query| self.query_any_node(query, consistency, Encoding { reads_marks: true, ..encoding });
+        let read = match marked {
+            None => ask(plain).await?,
+            Some(marked) => match ask(marked).await {
+                // A node of 0.2.0 reads no marks. A newer one refuses the plain form too.
+                Err(ClientError::Refused(status)) if is_unreadable(&status) => ask(plain).await?,
+                read => read?,
+            },
+        };
+        let answer = read_answer(&read.answer).map_err(|error| invalid("answer", error))?;
         Ok((read.at.unwrap_or_default().index, answer))
     }
 }
@@ -189,6 +200,11 @@ fn lost_query(why: String, until: Instant) -> Status {
 /// Whether the node has refused the query before the host's function saw it.
 fn is_invalid(status: &Status) -> bool {
     detail::<Invalid>(status).is_some()
+}
+
+/// Whether `typed_queries` could not decode the query.
+fn is_unreadable(status: &Status) -> bool {
+    detail::<Invalid>(status).is_some_and(|invalid| invalid.field == "query")
 }
 
 /// Whether this is a lasting error of the host's function. `is_last`: the other endpoints have failed already.

@@ -25,7 +25,7 @@ use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
-use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION, READS_MARKS, founding};
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{MachineProposeResponse, MachineSubmitRequest, ReadAt};
 use crate::session::AttemptError;
@@ -111,13 +111,15 @@ pub(crate) struct Encoding {
     /// It was converted from JSON, and the node holds it to the rules of JSON. A shared stream has no room for this
     /// mark.
     pub(super) is_from_json: bool,
+    /// It is a typed query, whose answer may have marks for `Some(None)`.
+    pub(super) reads_marks: bool,
 }
 
 impl Encoding {
-    pub(super) const JSON: Self = Self { program_version: 0, is_from_json: true };
+    pub(super) const JSON: Self = Self { program_version: 0, is_from_json: true, reads_marks: false };
 
     pub(super) fn of<S: StateMachine>() -> Self {
-        Self { program_version: *S::VERSIONS.end(), is_from_json: false }
+        Self { program_version: *S::VERSIONS.end(), is_from_json: false, reads_marks: false }
     }
 
     /// Whether a node can have an older program.
@@ -131,6 +133,9 @@ impl Encoding {
         }
         if self.is_from_json {
             request.metadata_mut().insert(FROM_JSON, 1_u16.into());
+        }
+        if self.reads_marks {
+            request.metadata_mut().insert(READS_MARKS, 1_u16.into());
         }
         request
     }

@@ -43,7 +43,7 @@ impl SerdeCommand {
     pub(super) fn typed<S: StateMachine>(value: Value) -> Result<Self, String> {
         let Self { mut encoded, mut doubts } = Self::untyped(value)?;
         let encode = |unknown_fields| {
-            let rules = Rules { is_from_json: true, unknown_fields };
+            let rules = Rules { is_from_json: true, unknown_fields, ..Rules::default() };
             let command = with_rules(rules, || decode_proposed::<S>(&encoded.bytes)).map_err(|error| error.why)?;
             match guarded("encode", || EncodedCommand::of::<S>(&command)).map_err(|panic| panic.to_string())? {
                 Err(ClientError::Invalid { why, .. }) => Err(why),

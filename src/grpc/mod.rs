@@ -95,5 +95,7 @@ pub(crate) const TAKES_RUNS: &str = "conveyor-raft-runs";
 pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";
 /// The metadata by which a client says that it has converted its commands or its query from JSON.
 pub(crate) const FROM_JSON: &str = "conveyor-raft-from-json";
+/// The metadata by which a unary query says that its client reads an answer with marks for `Some(None)`.
+pub(crate) const READS_MARKS: &str = "conveyor-raft-reads-marks";
 /// The metadata by which a call of `OpenSession` says that a full table may give up its session.
 pub(crate) const POOLED: &str = "conveyor-raft-pooled";

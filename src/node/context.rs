@@ -281,10 +281,10 @@ impl NodeContext {
     /// About how long a command spends on links and disks. It may wait for one sync before its own, and a follower
     /// needs a second round trip to forward it.
     #[cfg(feature = "grpc")]
-    pub(crate) fn commit_time(&self) -> std::time::Duration {
+    pub(crate) fn commit_time(&self) -> Duration {
         let leader = self.published().leader;
         let once = self.links.commit_round_trip(leader) + self.last_sync_us.load(Ordering::Relaxed);
-        std::time::Duration::from_micros(2 * once)
+        Duration::from_micros(2 * once)
     }
 
     /// The driver's status as of its last turn.

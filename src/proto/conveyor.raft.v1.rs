@@ -11124,6 +11124,10 @@ pub struct ReadItem {
     /// has not reached, with OUT_OF_RANGE and the detail Compacted.
     #[prost(bytes = "vec", tag = "5")]
     pub founding: ::prost::alloc::vec::Vec<u8>,
+    /// As the metadata conveyor-raft-reads-marks of a unary call: the answer to a typed query may have the marks by which
+    /// the Rust client tells Some(None) from None. It then is no plain MessagePack.
+    #[prost(bool, tag = "6")]
+    pub reads_marks: bool,
 }
 impl ::prost::Name for ReadItem {
     const NAME: &'static str = "ReadItem";

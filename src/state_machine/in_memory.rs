@@ -10,6 +10,9 @@ mod losses;
 mod lossy_forms;
 mod nil_marks;
 mod places;
+#[cfg(feature = "client")]
+#[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
+pub(crate) mod queries;
 mod requests;
 mod snapshot_reader;
 mod stored_fields;
@@ -41,8 +44,6 @@ pub(crate) use requests::{Rules, UnknownFields, with_rules};
 pub(crate) use snapshot_reader::with_second_pass;
 use snapshot_reader::{Pass, SECOND_PASS, read_state};
 use stored_fields::Counted;
-#[cfg(feature = "grpc")]
-pub(crate) use unknown_fields::read_query;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;
@@ -57,10 +58,11 @@ const STATE_DEPTH: usize = 1024;
 /// From about a million keys, use persistent ones, such as those of the crate `imbl`.
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
-/// a float. A snapshot keeps `Some(None)` and `Some(())`. Elsewhere they are read as `None`, as in JSON, so use an enum
-/// in their place. A command is refused if it would change in this way, if a `None` would be read as `Some`, or if a
-/// field that is written and not read would lose its value. So is one with a variant that would be read as
-/// `serde(other)`, unless that is a key within `flatten`, `tag` or `untagged`. Other conversions are allowed.
+/// a float. Snapshots, typed queries and their answers keep `Some(None)` and `Some(())`. Elsewhere they are read as
+/// `None`, as in JSON, so use an enum in their place. A command is refused if it would change in this way, if a `None`
+/// would be read as `Some`, or if a field that is written and not read would lose its value. So is one with a variant
+/// that would be read as `serde(other)`, unless that is a key within `flatten`, `tag` or `untagged`. Other conversions
+/// are allowed.
 /// Within `untagged`, a unit struct such as `PhantomData` cannot be read, so mark it `#[serde(skip)]`.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.

@@ -16,8 +16,6 @@ pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
 #[cfg(any(feature = "testing", feature = "sim"))]
 #[doc(hidden)]
 pub use in_memory::fuzz;
-#[cfg(feature = "grpc")]
-pub(crate) use in_memory::read_query;
 pub(crate) use in_memory::{
     Detail, Fingerprint, SerdeState, Unreadable, ignores_values, replaying, take_clone_time, with_second_pass,
     with_stored_digest, without_nil_marks,
@@ -25,7 +23,7 @@ pub(crate) use in_memory::{
 pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{Rules, UnknownFields, with_rules};
 #[cfg(feature = "client")]
-pub(crate) use in_memory::{read_response, to_bytes};
+pub(crate) use in_memory::{queries, to_bytes};
 pub use internals::Internals;
 pub use record_values::{decode_value, encode_value};
 #[cfg(any(feature = "backup", feature = "testing"))]

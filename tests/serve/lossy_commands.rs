@@ -1,12 +1,14 @@
-//! Serde commands that would not be decoded as they were written, from a client and from the node's own process.
+//! Serde commands and queries that would not be decoded as they were written, from a client and from the node's own process.
 
 use std::assert_matches;
 use std::collections::HashSet;
 
+use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{ClientError, TypedClient};
-use conveyor_raft::grpc::Role;
+use conveyor_raft::grpc::{Role, typed_queries};
 use conveyor_raft::server::{ServerBuilder, TestServer};
 use conveyor_raft::{ApplyContext, InMemory, ProposeError, SerdeStateMachine};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
@@ -171,5 +173,41 @@ async fn authorize_sees_a_stamped_command_as_apply_will() -> Outcome {
     let refused = client.propose_once(&Command::Stamped { dropped: false, kept: false }).await;
     assert_matches!(&refused, Err(ClientError::Refused(status)) if status.message().contains("no stamp"));
     client.propose_once(&Command::Stamped { dropped: false, kept: true }).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_typed_query_and_its_answer_keep_a_some_around_a_nil() -> Outcome {
+    type Owner = Option<Option<u8>>;
+
+    let _guard = waiting_guard();
+    let host = ServerBuilder::new(InMemory::<Count>::default);
+    let server = TestServer::start(host.typed_queries(|_, (owner,): (Owner,)| Ok((owner, [Some(())])))).await;
+    let client = TypedClient::<InMemory<Count>, (Owner,), (Owner, [Option<()>; 1])>::from(server.client(Role::Reader));
+
+    // The first one is a unary call, and the others share a stream.
+    let queries = [Some(None), Some(None), None, Some(Some(1)), Some(None)].map(|owner| (owner,));
+    let answers = try_join_all(queries.iter().map(|query| client.query(query, Local))).await?;
+    for ((owner,), (_, answer)) in queries.into_iter().zip(answers) {
+        assert_eq!(answer, (owner, [Some(())]));
+    }
+
+    // Clients of 0.2.0 and in other languages ask in this way.
+    let plain = try_join_all([(); 3].map(|()| client.untyped().query(*b"\x91\xc0", Local))).await?;
+    assert!(plain.iter().all(|read| read.answer == b"\x92\xc0\x91\xc0"), "{plain:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_query_is_asked_in_its_plain_form_at_a_node_that_reads_no_marks() -> Outcome {
+    let _guard = waiting_guard();
+    let older = typed_queries(|_: &Count, patch: Patch| Ok(patch.owner.is_some()));
+    // To a node of 0.2.0, a query with marks is no MessagePack. The same holds here for an empty one.
+    let host = ServerBuilder::new(InMemory::<Count>::default)
+        .queries(move |count, query| older(count, if query[0] == 0xc1 { &[] } else { query }));
+    let server = TestServer::start(host).await;
+
+    let client = TypedClient::<InMemory<Count>, Patch, bool>::from(server.client(Role::Reader));
+    assert!(client.query(&Patch { owner: Some(None), trace: None }, Local).await?.1);
     Ok(())
 }

@@ -58,6 +58,7 @@ pub(in crate::client) fn write_query(
     options: ReadOptions,
     timeout_ms: u32,
     founding: Option<Incarnation>,
+    reads_marks: bool,
 ) {
     item.bytes(2, query);
     item.message(3, |fields| prost::Message::encode_raw(&options, fields.0));
@@ -65,6 +66,7 @@ pub(in crate::client) fn write_query(
     if let Some(founding) = founding {
         item.bytes(5, &founding.0);
     }
+    item.number(6, reads_marks.into());
 }
 
 /// The timeout of an item. It is at least 1, since 0 would ask for the node's default.
@@ -173,9 +175,9 @@ mod tests {
 
         let options = ReadOptions { at_least_index: 8, consistency: 2 };
         let mut items = Items::new(6, 0);
-        items.push(|item| write_query(item, b"colour", options, 20, founding));
+        items.push(|item| write_query(item, b"colour", options, 20, founding, true));
         let query =
-            ReadItem { id: 6, query: b"colour".into(), read: Some(options), timeout_ms: 20, founding: vec![7; 16] };
+            ReadItem { id: 6, query: b"colour".into(), read: Some(options), timeout_ms: 20, founding: vec![7; 16], reads_marks: true };
         assert_eq!(items.decode::<ReadItems>().items, [query]);
     }
 

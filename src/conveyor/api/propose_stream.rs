@@ -55,7 +55,7 @@ impl ProposalStream {
             let mut room = messages.len();
             if let Some(of_name) = &mut of_name {
                 of_name.hold(in_flight, 0);
-                room = room.min(of_name.room(self.commands.node.context().batch_window.quick_commands()));
+                room = room.min(of_name.room(&self.commands.node.untyped()));
                 of_name.hold(in_flight + room, 0);
             }
             let room = window.reserve(in_flight, room);

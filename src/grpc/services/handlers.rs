@@ -12,7 +12,7 @@ use super::watch::{OpenWatch, Watches};
 use crate::error::ProposeError;
 use crate::grpc::options::EdgeError;
 use crate::grpc::server::caller::Caller;
-use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION, READS_MARKS};
 use crate::node::panics::guarded;
 use crate::node::proposal::command_run::{RunAnswer, RunOutcomes, into_typed};
 use crate::node::proposal::envelope::{self, decode_proposed};
@@ -59,17 +59,19 @@ pub(super) struct Origin {
     /// The newest version of the client's state machine, or 0 if it has named none.
     program_version: u16,
     is_json: bool,
+    /// The client reads an answer with marks for `Some(None)`.
+    pub(super) reads_marks: bool,
 }
 
 impl Origin {
     pub(super) fn of(metadata: &MetadataMap) -> Self {
         let named = metadata.get(PROGRAM_VERSION);
         let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
-        Self { program_version: program_version.unwrap_or(0), is_json: metadata.contains_key(FROM_JSON) }
+        Self { program_version: program_version.unwrap_or(0), is_json: metadata.contains_key(FROM_JSON), reads_marks: metadata.contains_key(READS_MARKS) }
     }
 
     pub(super) fn of_run(run: &RunItem) -> Self {
-        Self { program_version: run.program_version.try_into().unwrap_or(0), is_json: run.from_json }
+        Self { program_version: run.program_version.try_into().unwrap_or(0), is_json: run.from_json, reads_marks: false }
     }
 }
 
@@ -173,7 +175,7 @@ impl Handlers {
         } else {
             UnknownFields::Refused
         };
-        Rules { is_from_json: origin.is_json, unknown_fields }
+        Rules { is_from_json: origin.is_json, unknown_fields, reads_marks: origin.reads_marks }
     }
 
     /// Decodes and checks a client's command, and encodes it for the log.
@@ -182,7 +184,7 @@ impl Handlers {
     }
 
     fn accept_as<S: StateMachine>(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Accepted, Refusal> {
-        let Rules { is_from_json, unknown_fields } = self.rules(sent.origin);
+        let Rules { is_from_json, unknown_fields, .. } = self.rules(sent.origin);
         let decode = |rules| with_rules(rules, || decode_proposed::<S>(sent.bytes)).map_err(Refusal::Invalid);
         // Bytes that cannot be decoded would stop every replica once they are in the log.
         let mut command = decode(Rules { is_from_json, ..Rules::default() })?;

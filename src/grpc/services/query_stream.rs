@@ -60,6 +60,7 @@ struct OpenQuery {
     bytes: usize,
     /// The encoded query, which the workers take.
     query: Vec<u8>,
+    origin: Origin,
     wanted: Wanted,
     /// When the caller gives up. The node's waits end a little earlier, at the deadline in `wanted`.
     expiry: Option<Instant>,
@@ -133,7 +134,7 @@ impl QueryStream {
             let query = Query {
                 bytes: std::mem::take(&mut open.query),
                 deadline: open.wanted.deadline,
-                origin: self.origin,
+                origin: open.origin,
                 caller: self.caller.clone(),
             };
             Some(StreamedQuery { ticket, query, expiry: open.expiry })
@@ -270,7 +271,9 @@ impl Calls for QueryStream {
 
             let expiry = timeout.map(|timeout| now + timeout.saturating_sub(waited));
             first_expiry = first_expiry.into_iter().chain(expiry).min();
-            let query = OpenQuery { call, bytes: encoded.len(), query: item.query, wanted, expiry, needs_wait: None };
+            let mut origin = self.origin;
+            origin.reads_marks = item.reads_marks;
+            let query = OpenQuery { call, bytes: encoded.len(), query: item.query, origin, wanted, expiry, needs_wait: None };
             self.bytes += query.bytes;
             self.open.insert(self.last_ticket, query);
         }

@@ -3,6 +3,7 @@
 //! MessagePack writes `Some(x)` as `x`, so such a value would be read as `None`. A snapshot has a *mark* in its place:
 //! an extension of type -63, whose one byte counts the `Some` around the nil. A state that has a mark begins with the
 //! byte 0xc1, which is no MessagePack. Any other state is stored without this module, and every release reads it.
+//! A typed query and its answer have marks in the same way.
 
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
@@ -19,12 +20,12 @@ use super::lossy_forms::{count_some_nils, count_some_nones};
 use super::{Frozen, STATE_DEPTH, SerdeState, read_with, write};
 
 /// The first byte of a state with marks, and the type of their extension. No value begins with it.
-const UNUSED: u8 = 0xc1;
+pub(super) const UNUSED: u8 = 0xc1;
 /// The marker of an extension with one byte.
-const FIXEXT_1: u8 = 0xd4;
+pub(super) const FIXEXT_1: u8 = 0xd4;
 
 /// The bits of a mark that hold the number of `Some`.
-const SOMES: u8 = 0x3f;
+pub(super) const SOMES: u8 = 0x3f;
 /// The outermost `Some` holds an `Option` directly.
 const IS_NESTED: u8 = 0x40;
 /// The nil is a `None`, and not a unit.
@@ -82,6 +83,10 @@ pub(super) enum Marks {
     /// Every mark is a plain nil, for a type that adds the `Some` around a value which takes none, such as a unit
     /// variant of an `untagged` enum. This fails unless the type puts all of them back.
     WithoutAnySome,
+}
+
+impl Marks {
+    pub(super) const ALL: [Self; 4] = [Self::Exact, Self::WithoutOuterSomeInBuffers, Self::WithoutOuterSome, Self::WithoutAnySome];
 }
 
 /// Also fails if the state lacks a stored `Some(None)`, since another way to read [`Marks`] may keep it.

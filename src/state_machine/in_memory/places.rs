@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::fingerprint::is_constant;
 use super::to_bytes;
 
-const NIL: u8 = 0xc0;
+pub(super) const NIL: u8 = 0xc0;
 /// The marker of a map whose length has four bytes.
 const MAP_32: u8 = 0xdf;
 

@@ -25,6 +25,9 @@ const FREE_COPIES: usize = 1 << 17;
 pub(crate) struct Rules {
     pub(crate) is_from_json: bool,
     pub(crate) unknown_fields: UnknownFields,
+    /// The sender of a query reads an answer with [marks](super::nil_marks).
+    #[cfg_attr(not(feature = "client"), allow(dead_code, reason = "queries use it"))]
+    pub(crate) reads_marks: bool,
 }
 
 /// What becomes of the fields of a request that its type does not read.
@@ -60,6 +63,12 @@ pub(crate) fn with_rules<T>(rules: Rules, decode: impl FnOnce() -> T) -> T {
     let decoded = decode();
     RULES.take();
     decoded
+}
+
+/// What the present [`Rules`] say about marks, until the request has been read.
+#[cfg(feature = "client")]
+pub(super) fn reads_marks() -> bool {
+    RULES.get().is_some_and(|rules| rules.reads_marks)
 }
 
 /// Decodes a command or a query, which any client may have sent, whatever the rules are.

@@ -100,8 +100,7 @@ pub(super) fn read_state<T: Serialize + DeserializeOwned>(
     from.read_to_end(&mut bytes).map_err(unread)?;
     // Each of these states is dropped before the next one is decoded.
     let kept = |marks| read_whole::<T>(&bytes, marks, &mut Tracker::default()).ok().as_ref().map(count_some_nones);
-    let ways = [Marks::Exact, Marks::WithoutOuterSomeInBuffers, Marks::WithoutOuterSome, Marks::WithoutAnySome];
-    let ways = ways.into_iter().filter(|_| nil_marks::is_marked(&bytes));
+    let ways = Marks::ALL.into_iter().filter(|_| nil_marks::is_marked(&bytes));
     let marks = ways.min_by_key(|marks| Reverse(kept(*marks))).unwrap_or(Marks::Exact);
 
     let (state, stored) = decode(|tracker| read_whole::<T>(&bytes, marks, tracker))?;

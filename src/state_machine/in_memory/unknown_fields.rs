@@ -45,8 +45,8 @@ pub(super) fn read_command<C: Serialize + DeserializeOwned>(sent: &[u8]) -> io::
 }
 
 /// The same for a query.
-#[cfg(any(test, feature = "grpc"))]
-pub(crate) fn read_query<Q: Serialize + DeserializeOwned>(sent: &[u8]) -> io::Result<Q> {
+#[cfg(any(test, feature = "client"))]
+pub(super) fn read_query<Q: Serialize + DeserializeOwned>(sent: &[u8]) -> io::Result<Q> {
     read_by_rules(sent, |query, tracker, rule| Comparison::new(sent, query, tracker)?.objection(rule))
 }
 
