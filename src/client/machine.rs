@@ -120,7 +120,8 @@ impl Client {
                 until,
             };
             let timeout_ms = timeout_ms(Instant::now(), until);
-            link.queries.route(call, |item| write_query(item, query, options, timeout_ms, founding, encoding.reads_marks))
+            link.queries
+                .route(call, |item| write_query(item, query, options, timeout_ms, founding, encoding.reads_marks))
         });
 
         let link = link.clone();

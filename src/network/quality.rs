@@ -69,8 +69,12 @@ mod tests {
         let links = LinkQualities::default();
         assert_eq!(links.commit_round_trip(Some(1)), 0);
 
-        let link =
-            |usual_round_trip| LinkQuality { round_trip: 1000, usual_round_trip, lost_percent: 0, loses_each_second: false };
+        let link = |usual_round_trip| LinkQuality {
+            round_trip: 1000,
+            usual_round_trip,
+            lost_percent: 0,
+            loses_each_second: false,
+        };
         links.replace((2..).zip([90, 1, 30, 60].map(link)).collect());
         let round_trips = [None, Some(1), Some(3), Some(2)].map(|leader| links.commit_round_trip(leader));
         assert_eq!(round_trips, [30, 30, 30, 90]);

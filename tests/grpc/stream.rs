@@ -17,8 +17,10 @@ use conveyor_raft::quic::ClientRole;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::common::clusters::folder;
+use crate::support::failing_nodes::held_up;
 use crate::support::streams::{Caller, TIMEOUT, item};
-use crate::support::{One, propose, sidecar};
+use crate::support::{One, certificates, propose, sidecar, tls_client};
 
 fn renew() -> RouterCommand {
     RouterCommand::RenewLease { service_id: "nobody".into() }
@@ -415,5 +417,54 @@ async fn readers_neither_stream_nor_open_sessions() {
     caller.send(vec![item(1, rewind)]).await;
     let (outcomes, _) = caller.finish().await;
     assert_matches!(&outcomes[&1], Outcome::Invalid(why) if why.field == "rewind");
+    one.stop().await;
+}
+
+/// Sends commands on a new stream, and returns once the edge has started the first one.
+async fn begin(router: &mut RouterClient<Channel>, count: u64) -> Caller {
+    let mut caller = Caller::open(router).await.expect("stream");
+    // The refusal of an item without a command leaves together with the start of its neighbour.
+    let mut items = vec![ProposeItem { unordered: true, ..ProposeItem::default() }];
+    items.extend((1..=count).map(|id| ProposeItem { timeout_ms: 60_000, ..item(id, RouterCommand::Noop) }));
+    caller.send(items).await;
+    caller.answers.message().await.expect("a refusal");
+    caller
+}
+
+#[tokio::test]
+async fn a_quiet_caller_waits_behind_few_commands_of_the_streams_and_batches_of_a_busy_one() {
+    let certs = certificates();
+    let dir = folder();
+    let (node, held) = held_up(&certs, &dir).await;
+    let one = One::over(node, certs, dir, |_| {}).await;
+    let router_of = async |name| {
+        let pair = one.certs.ca.issue_client(ClientRole::Writer, name).expect("a certificate");
+        let channel = tls_client::channel(&one.certs, Some(&pair), one.edge.local_addr().expect("over TCP")).await;
+        RouterClient::new(channel.expect("TLS"))
+    };
+    let mut busy = router_of("busy").await;
+    let mut quiet = router_of("quiet").await;
+    let before = propose(&mut quiet, RouterCommand::Noop).await.expect("applied").index;
+
+    held.hold().await;
+    let first = begin(&mut busy, 1000).await;
+    let mut batch =
+        Request::new(ProposeBatchRequest { commands: vec![RouterCommand::Noop.into(); 1000], ..Default::default() });
+    batch.set_timeout(TIMEOUT);
+    let mut batcher = busy.clone();
+    let batch = tokio::spawn(async move { batcher.propose_batch(batch).await });
+    // By the time that this has started, the edge has read the batch on the same connection.
+    let second = begin(&mut busy, 1000).await;
+    let single = begin(&mut quiet, 1).await;
+    held.let_go();
+
+    let outcome = single.finish().await.0.remove(&1);
+    let Some(Outcome::Response(response)) = outcome else { panic!("{outcome:?}") };
+    assert!(response.index - before <= 2 * 256 + 4, "it was command {}", response.index - before);
+
+    for flood in [first, second] {
+        assert_eq!(flood.finish().await.0.len(), 1000);
+    }
+    batch.await.expect("no panic").expect("it is answered");
     one.stop().await;
 }

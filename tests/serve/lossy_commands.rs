@@ -1,4 +1,4 @@
-//! Serde commands and queries that would not be decoded as they were written, from a client and from the node's own process.
+//! Serde commands and queries that would not be decoded as they were written, from a client and from the node itself.
 
 use std::assert_matches;
 use std::collections::HashSet;

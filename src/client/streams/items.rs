@@ -176,8 +176,14 @@ mod tests {
         let options = ReadOptions { at_least_index: 8, consistency: 2 };
         let mut items = Items::new(6, 0);
         items.push(|item| write_query(item, b"colour", options, 20, founding, true));
-        let query =
-            ReadItem { id: 6, query: b"colour".into(), read: Some(options), timeout_ms: 20, founding: vec![7; 16], reads_marks: true };
+        let query = ReadItem {
+            id: 6,
+            query: b"colour".into(),
+            read: Some(options),
+            timeout_ms: 20,
+            founding: vec![7; 16],
+            reads_marks: true,
+        };
         assert_eq!(items.decode::<ReadItems>().items, [query]);
     }
 

@@ -67,11 +67,19 @@ impl Origin {
     pub(super) fn of(metadata: &MetadataMap) -> Self {
         let named = metadata.get(PROGRAM_VERSION);
         let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
-        Self { program_version: program_version.unwrap_or(0), is_json: metadata.contains_key(FROM_JSON), reads_marks: metadata.contains_key(READS_MARKS) }
+        Self {
+            program_version: program_version.unwrap_or(0),
+            is_json: metadata.contains_key(FROM_JSON),
+            reads_marks: metadata.contains_key(READS_MARKS),
+        }
     }
 
     pub(super) fn of_run(run: &RunItem) -> Self {
-        Self { program_version: run.program_version.try_into().unwrap_or(0), is_json: run.from_json, reads_marks: false }
+        Self {
+            program_version: run.program_version.try_into().unwrap_or(0),
+            is_json: run.from_json,
+            reads_marks: false,
+        }
     }
 }
 

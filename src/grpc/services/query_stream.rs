@@ -273,7 +273,8 @@ impl Calls for QueryStream {
             first_expiry = first_expiry.into_iter().chain(expiry).min();
             let mut origin = self.origin;
             origin.reads_marks = item.reads_marks;
-            let query = OpenQuery { call, bytes: encoded.len(), query: item.query, origin, wanted, expiry, needs_wait: None };
+            let query =
+                OpenQuery { call, bytes: encoded.len(), query: item.query, origin, wanted, expiry, needs_wait: None };
             self.bytes += query.bytes;
             self.open.insert(self.last_ticket, query);
         }

@@ -306,7 +306,8 @@ impl Sending {
         let empty =
             |(index, _): &(LogIndex, _)| Responses { index: *index, lengths: Vec::new(), data: Vec::new(), sent: 0 };
         let first = self.outcomes.next()?;
-        let mut part = Part { commands: self.next..self.next, outcome: first.as_ref().map(empty).map_err(Clone::clone) };
+        let mut part =
+            Part { commands: self.next..self.next, outcome: first.as_ref().map(empty).map_err(Clone::clone) };
         part.push(first);
         while let Some(outcome) = self.outcomes.next_if(|outcome| part.goes_on_with(outcome)) {
             part.push(outcome);
@@ -424,7 +425,8 @@ impl Calls for RunStream {
             self.sending = Some(self.open_answer(answer));
         }
         while !outbox.is_crowded()
-            && let Some(answer) = self.sending.take().or_else(|| self.answers.try_recv().ok().map(|next| self.open_answer(next)))
+            && let Some(answer) =
+                self.sending.take().or_else(|| self.answers.try_recv().ok().map(|next| self.open_answer(next)))
         {
             self.send_next(answer, outbox);
         }

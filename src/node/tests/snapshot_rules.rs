@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use super::drivers::{Drivers, arrival, led, with_leader};
+use super::drivers::{Drivers, Journal, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::drain;
@@ -12,10 +12,13 @@ use crate::network::{LocalFacts, NetworkEvent, PeerFacts};
 use crate::node::apply::snapshotter::SnapshotEvent;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
+use crate::node::proposal::command_run::{RunBuilder, RunReply};
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::test_recorder::Figures;
-use crate::types::{AdviceKind, ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
+use crate::types::{AdviceKind, ClusterId, EntryKind, Incarnation, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{Crash, Files, SyncPolicy};
 
 const MILLI: Micros = 1_000;
@@ -104,6 +107,35 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     restart(&mut drivers, &[node]);
     let (mut drivers, node) = with_leader(drivers);
     assert_eq!(drivers.snapshots_during(node, 6, 1), [12]);
+}
+
+#[test]
+fn the_default_number_of_entries_causes_no_snapshot_within_a_second_of_the_last() {
+    let (mut drivers, node) = led_with(&[1], |_| {});
+    drivers.run(SECOND, |_| false);
+    let began = drivers.now;
+    drivers.request_snapshot(node);
+    let mut events = drivers.node(node).context.events.listen();
+    let mut is_taken = || drain(&mut events).iter().any(|event| matches!(event, NodeEvent::SnapshotTaken { .. }));
+
+    let mut builder = RunBuilder::new(250);
+    (0..250).for_each(|_| builder.push(encode::<Journal>(None, &String::new()).expect("a command")));
+    let runs = builder.finish();
+    let (sink, _answers) = tokio::sync::mpsc::unbounded_channel();
+    let due_at = drivers.node(node).context.applied_index() + SnapshotOptions::default().every_entries;
+    for _ in 0..4 {
+        for run in std::iter::repeat_n(&runs, 100).flatten() {
+            let reply = RunReply { sink: sink.clone(), tickets: 0..run.count, timer: Default::default(), permit: None };
+            let proposal = drivers.proposal(EntryKind::Command, run.payload.clone(), Reply::Run(reply));
+            drivers.submit(node, PendingProposal { count: run.count, ..proposal });
+        }
+        drivers.run(100 * MILLI, |_| false);
+    }
+    assert_eq!(drivers.node(node).context.applied_index(), due_at);
+
+    drivers.run(began + SECOND - MILLI - drivers.now, |_| false);
+    assert!(!is_taken());
+    assert!(drivers.run(2 * SECOND, |_| is_taken()));
 }
 
 #[test]

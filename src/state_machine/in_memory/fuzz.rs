@@ -67,7 +67,8 @@ enum Tree {
 /// The violated property.
 pub fn request(bytes: &[u8], allocated: fn() -> usize) -> Result<(), String> {
     let mut maker = Maker { choices: bytes.iter(), request: Vec::new() };
-    let rules = Rules { is_from_json: maker.choose(2) == 1, unknown_fields: UnknownFields::Refused, ..Rules::default() };
+    let rules =
+        Rules { is_from_json: maker.choose(2) == 1, unknown_fields: UnknownFields::Refused, ..Rules::default() };
     maker.value(0);
 
     let checks = [check::<Plain>, check::<Variants>, check::<Tagged>, check::<Flat>];

@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use super::lossy_forms::{count_some_nones, has_some_nil};
 use super::nil_marks::{FIXEXT_1, Marks, SOMES, UNUSED, is_marked, read_slice, write_state};
 use super::places::{NIL, take_value};
+use super::read_response;
 use super::requests::reads_marks;
 use super::unknown_fields::read_query;
-use super::read_response;
 
 /// The most `Some` of a mark in a query. In serde's buffer, each of them takes an allocation.
 const MOST_SOMES: u8 = 4;
@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_query_with_marks_is_held_to_the_rules() {
-        let unknown = BTreeMap::from([("type", Some(json!("Plain"))), ("owner", Some(json!(null))), ("x", Some(json!(1)))]);
+        let unknown =
+            BTreeMap::from([("type", Some(json!("Plain"))), ("owner", Some(json!(null))), ("x", Some(json!(1)))]);
         let refused = query::<Filter>(&marked(&unknown));
         assert_matches!(refused, Err(QueryError::Value(error)) if error.to_string().contains("unknown field `x`"));
 

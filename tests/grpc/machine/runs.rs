@@ -1,8 +1,9 @@
 //! Runs of commands as any client can send them, and the turns of callers with different names.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Status, connect, detail};
+use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, connect, detail};
 use conveyor_raft::proto::machine_commands_client::MachineCommandsClient;
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
 use conveyor_raft::proto::{
@@ -11,7 +12,7 @@ use conveyor_raft::proto::{
 };
 use conveyor_raft::quic::ClientRole::Writer;
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{InMemory, RaftConfig, RaftNode, StateMachine};
+use conveyor_raft::{ApplyContext, InMemory, RaftConfig, RaftNode, SerdeStateMachine, StateMachine};
 use tokio::net::TcpListener;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -106,6 +107,89 @@ async fn a_run_is_applied_in_order_and_once_up_to_its_first_refused_command() {
         assert!(detail::<Invalid>(&failure.clone().into()).is_some(), "{failure:?}");
     }
     assert_eq!(*follower.state().await, 1506);
+}
+
+#[tokio::test]
+async fn a_run_that_the_node_has_broken_off_is_not_checked_further() {
+    let builder = |config: RaftConfig| clusters::builder(patient(config.node_id));
+    let cluster = TestCluster::start_with(3, builder, |_| Count::default()).await;
+    let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
+    let served = Served::start(follower.clone(), |_| {}).await;
+    let channel = connect(&served.endpoint(), None).await.expect("a channel");
+
+    // The follower refuses the first commands. The checks, among which a quota is, would refuse the last one.
+    let mut commands = vec![&b"a"[..]; 16_000];
+    commands.push(b"");
+    let [outcomes] = submit(&channel, [RunItem { forward: false, ..run(&commands) }]).await;
+    let mut count = 0;
+    for outcome in outcomes {
+        let status = Status::from(outcome.failure.expect("it is refused"));
+        assert!(detail::<Invalid>(&status).is_none(), "{status:?}");
+        count += outcome.run.expect("it is about some commands").count;
+    }
+    assert_eq!(count, 16_001);
+}
+
+/// How many [`Large`] responses have been encoded.
+static ENCODED: AtomicUsize = AtomicUsize::new(0);
+
+/// A text of this length.
+#[derive(serde::Deserialize)]
+struct Large(usize);
+
+impl serde::Serialize for Large {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        ENCODED.fetch_add(1, Relaxed);
+        out.serialize_str(&"x".repeat(self.0))
+    }
+}
+
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct Talker;
+
+impl SerdeStateMachine for Talker {
+    type Command = usize;
+    type Response = Large;
+
+    fn apply(&mut self, _: &ApplyContext, len: usize) -> Large {
+        Large(len)
+    }
+}
+
+#[tokio::test]
+async fn large_responses_are_encoded_only_as_their_caller_takes_them() {
+    const COMMANDS: usize = 64;
+    const LEN: usize = 600_000;
+
+    let cluster = TestCluster::start(1, |_| InMemory::new(Talker)).await;
+    let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let empty = || Ok(InMemory::new(Talker));
+    let edge = EdgeBuilder::new(options).serve_machine(cluster.leader().await, listener, empty, |_, _| Ok(Vec::new()));
+    let edge = edge.expect("it serves");
+    let channel = connect(&format!("http://{}", edge.address()), None).await.expect("a channel");
+
+    let mut command = Vec::new();
+    InMemory::<Talker>::encode(&LEN, &mut command).expect("encoded");
+    let messages = tokio_stream::once(RunItems { items: vec![run(&[&command[..]; COMMANDS])], cancelled: Vec::new() });
+    let mut incoming = MachineStreamsClient::new(channel).submit_runs(messages).await.expect("a stream").into_inner();
+
+    let mut encoded_at_first = None;
+    let mut bytes = 0;
+    let mut lengths = Vec::new();
+    while let Some(message) = incoming.message().await.expect("no error") {
+        encoded_at_first.get_or_insert(ENCODED.load(Relaxed));
+        for outcome in message.outcomes {
+            bytes += outcome.data().len();
+            if let Some(part) = outcome.run {
+                assert_eq!(std::mem::take(&mut bytes) as i32, part.lengths.iter().sum::<i32>());
+                lengths.extend(part.lengths);
+            }
+        }
+    }
+    assert_eq!(lengths, [LEN as i32 + 5; COMMANDS]);
+    assert!(encoded_at_first < Some(COMMANDS / 2), "{encoded_at_first:?}");
+    edge.shutdown().await;
 }
 
 /// Sends commands as items, and returns once the edge has started the first one.
