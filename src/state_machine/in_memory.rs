@@ -64,6 +64,7 @@ const STATE_DEPTH: usize = 1024;
 /// that would be read as `serde(other)`, unless that is a key within `flatten`, `tag` or `untagged`. Other conversions
 /// are allowed.
 /// Within `untagged`, a unit struct such as `PhantomData` cannot be read, so mark it `#[serde(skip)]`.
+/// There, and within `flatten` or `tag`, an answer's patch of a JSON `Value` reads `Some(None)` as a `Some` of null.
 /// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
 /// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
 ///

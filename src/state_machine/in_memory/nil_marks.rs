@@ -86,7 +86,8 @@ pub(super) enum Marks {
 }
 
 impl Marks {
-    pub(super) const ALL: [Self; 4] = [Self::Exact, Self::WithoutOuterSomeInBuffers, Self::WithoutOuterSome, Self::WithoutAnySome];
+    pub(super) const ALL: [Self; 4] =
+        [Self::Exact, Self::WithoutOuterSomeInBuffers, Self::WithoutOuterSome, Self::WithoutAnySome];
 }
 
 /// Also fails if the state lacks a stored `Some(None)`, since another way to read [`Marks`] may keep it.

@@ -114,11 +114,12 @@ async fn a_run_that_the_node_has_broken_off_is_not_checked_further() {
     let builder = |config: RaftConfig| clusters::builder(patient(config.node_id));
     let cluster = TestCluster::start_with(3, builder, |_| Count::default()).await;
     let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
-    let served = Served::start(follower.clone(), |_| {}).await;
+    let served = Served::start(follower.clone(), |options| options.limits.max_message_bytes = Some(16 << 20)).await;
     let channel = connect(&served.endpoint(), None).await.expect("a channel");
 
-    // The follower refuses the first commands. The checks, among which a quota is, would refuse the last one.
-    let mut commands = vec![&b"a"[..]; 16_000];
+    // These fill the stream, so the last command waits until the follower has refused one of them. The checks, which
+    // include a quota, would find it invalid.
+    let mut commands = vec![&[1; 2100][..]; 4096];
     commands.push(b"");
     let [outcomes] = submit(&channel, [RunItem { forward: false, ..run(&commands) }]).await;
     let mut count = 0;
@@ -127,7 +128,7 @@ async fn a_run_that_the_node_has_broken_off_is_not_checked_further() {
         assert!(detail::<Invalid>(&status).is_none(), "{status:?}");
         count += outcome.run.expect("it is about some commands").count;
     }
-    assert_eq!(count, 16_001);
+    assert_eq!(count, 4097);
 }
 
 /// How many [`Large`] responses have been encoded.
