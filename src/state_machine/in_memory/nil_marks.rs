@@ -113,6 +113,12 @@ where
     Ok(state)
 }
 
+/// As [`read_slice`], for a type that cannot show what it has kept.
+#[cfg(feature = "client")]
+pub(super) fn read_unchecked<V: de::DeserializeOwned>(bytes: &[u8], marks: Marks) -> io::Result<V> {
+    read(PhantomData, Box::new(bytes), Some(bytes), marks).map(|(value, _)| value)
+}
+
 /// What the marks that have been read stand for.
 #[derive(Clone, Copy, Default)]
 struct Met {

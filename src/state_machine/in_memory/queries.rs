@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::lossy_forms::{count_some_nones, has_some_nil};
-use super::nil_marks::{FIXEXT_1, Marks, SOMES, UNUSED, is_marked, read_slice, write_state};
+use super::nil_marks::{FIXEXT_1, Marks, SOMES, UNUSED, is_marked, read_slice, read_unchecked, write_state};
 use super::places::{NIL, take_value};
 use super::read_response;
 use super::requests::reads_marks;
@@ -66,7 +66,7 @@ pub(crate) fn read_answer<A: DeserializeOwned>(bytes: &[u8]) -> io::Result<A> {
         return read_response(bytes);
     }
     let [first, others @ ..] = Marks::ALL;
-    let read = |marks| read_slice(PhantomData, bytes, marks);
+    let read = |marks| read_unchecked(bytes, marks);
     read(first).or_else(|error| others.into_iter().find_map(|marks| read(marks).ok()).ok_or(error))
 }
 
