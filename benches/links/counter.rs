@@ -2,14 +2,15 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use conveyor_raft::StateMachine;
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
 
-/// Bytes of a response that is sent to a follower.
-const RESPONSE: usize = 128;
+/// Bytes of an encoded response, which a session stores and a follower is sent. It is a multiple of 8.
+pub(crate) static RESPONSE_BYTES: AtomicUsize = AtomicUsize::new(128);
 
 #[derive(Clone, Default)]
 pub(crate) struct Counter {
@@ -35,7 +36,7 @@ impl StateMachine for Counter {
     }
 
     fn encode_response(count: &u64) -> Option<Vec<u8>> {
-        Some(count.to_le_bytes().repeat(RESPONSE / 8))
+        Some(count.to_le_bytes().repeat(RESPONSE_BYTES.load(Ordering::Relaxed) / 8))
     }
 
     fn decode_response(bytes: &[u8]) -> Option<u64> {

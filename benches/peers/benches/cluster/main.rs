@@ -43,6 +43,8 @@ mod postcard_io;
 mod sides;
 mod tls;
 
+use std::sync::atomic::Ordering;
+
 use tokio::runtime::Builder;
 
 /// Workers of its servers' runtime in openraft's own minimal benchmark.
@@ -51,8 +53,11 @@ const OPENRAFT_WORKERS: usize = 16;
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let numbers: Vec<usize> = args.iter().filter_map(|arg| arg.parse().ok()).collect();
-    let workers = std::env::var("PEERS_WORKERS");
-    let workers = workers.map_or(OPENRAFT_WORKERS, |text| text.parse().expect("a number"));
+    let setting = |name, usual: usize| std::env::var(name).map_or(usual, |text| text.parse().expect("a number"));
+    let workers = setting("PEERS_WORKERS", OPENRAFT_WORKERS);
+    // openraft's counter answers with `None`, which is never encoded. So ours encodes its count without padding.
+    counter::RESPONSE_BYTES.store(setting("PEERS_RESPONSE_BYTES", size_of::<u64>()), Ordering::Relaxed);
+
     let [servers, clients] = [workers, 2].map(|count| {
         let runtime = Builder::new_multi_thread().worker_threads(count).enable_all().build();
         runtime.expect("a runtime")
