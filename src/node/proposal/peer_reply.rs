@@ -48,6 +48,6 @@ pub(crate) fn answer(
     }
 }
 
-pub(super) fn applied(first: LogId, response: Bytes) -> ForwardOutcome {
+pub(crate) fn applied(first: LogId, response: Bytes) -> ForwardOutcome {
     ForwardOutcome::Applied { index: first.index, term: first.term, response }
 }
