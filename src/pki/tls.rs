@@ -16,21 +16,16 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider, kx_group};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
-use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore,
-    SignatureScheme, WantsVerifier,
-};
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use x509_parser::time::ASN1Time;
 
 use super::certs::credentials_error::CredentialsError;
-use super::identity::Identity;
-use crate::types::ClusterId;
 
 /// The application protocol with its version; a peer that offers another is refused.
 pub(crate) const ALPN: &[u8] = b"conveyor-raft/1";
@@ -109,17 +104,15 @@ fn has_aes() -> bool {
     false
 }
 
-/// Verifies dialers: rustls' verifier, then the name.
+/// Verifies the chains of dialers, but not their names.
 pub(super) fn dialer_verifier(
-    cluster: ClusterId,
     roots: Arc<RootCertStore>,
     crls: &[CertificateRevocationListDer<'static>],
-) -> Result<Arc<PeerVerifier>, CredentialsError> {
-    let stock = WebPkiClientVerifier::builder_with_provider(roots, provider())
+) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
+    WebPkiClientVerifier::builder_with_provider(roots, provider())
         .with_crls(crls.iter().cloned())
         .build()
-        .map_err(|error| CredentialsError::Trust(error.to_string()))?;
-    Ok(Arc::new(PeerVerifier { stock, cluster }))
+        .map_err(|error| CredentialsError::Trust(error.to_string()))
 }
 
 /// Verifies dialled peers.
@@ -242,57 +235,6 @@ pub(crate) fn issued(list: &CertificateRevocationListDer<'_>) -> Option<UnixTime
 fn unix_time(time: ASN1Time) -> UnixTime {
     let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
     UnixTime::since_unix_epoch(Duration::from_secs(seconds))
-}
-
-/// rustls' client verifier, followed by a check that the certificate names a peer of this cluster.
-#[derive(Debug)]
-pub(crate) struct PeerVerifier {
-    stock: Arc<dyn ClientCertVerifier>,
-    cluster: ClusterId,
-}
-
-impl ClientCertVerifier for PeerVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.stock.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.stock.verify_client_cert(end_entity, intermediates, now)?;
-        match Identity::peer_of(end_entity, self.cluster) {
-            Ok(_) => Ok(verified),
-            Err(error) => {
-                let error = CertificateError::Other(OtherError(Arc::new(error)));
-                Err(rustls::Error::InvalidCertificate(error))
-            }
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        self.stock.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        self.stock.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.stock.supported_verify_schemes()
-    }
 }
 
 #[cfg(test)]

@@ -95,15 +95,15 @@ impl Authorities {
         let two_uris = self.leaf(|leaf| leaf.uris.push(peer_uri(cluster, 3)));
         let two_names = self.leaf(|leaf| leaf.dns.push(peer_name(cluster, 3)));
         vec![
-            ("other cluster", self.named(other), "OtherCluster"),
-            ("writer", of("client/writer/w"), "NotPeer"),
-            ("operator", of("client/operator/o"), "NotPeer"),
-            ("edge", of("edge/2"), "NotPeer"),
-            ("no URI", self.leaf(|leaf| leaf.uris.clear()), "Uris"),
-            ("two URIs", two_uris, "Uris"),
-            ("URI of another node than DNS", of("peer/3"), "DnsDiffers"),
-            ("upper-case hex", self.named(upper), "NotCanonical"),
-            ("second DNS name", two_names, "DnsDiffers"),
+            ("other cluster", self.named(other), "belongs to cluster"),
+            ("writer", of("client/writer/w"), "is not a peer"),
+            ("operator", of("client/operator/o"), "is not a peer"),
+            ("edge", of("edge/2"), "is not a peer"),
+            ("no URI", self.leaf(|leaf| leaf.uris.clear()), "URI names instead of one"),
+            ("two URIs", two_uris, "URI names instead of one"),
+            ("URI of another node than DNS", of("peer/3"), "URI and DNS names disagree"),
+            ("upper-case hex", self.named(upper), "not in canonical form"),
+            ("second DNS name", two_names, "URI and DNS names disagree"),
         ]
     }
 }
@@ -209,27 +209,12 @@ fn an_acceptor_accepts_only_identities_of_its_cluster() {
             address: server.local_addr().expect("address").to_string(),
         }]);
         eventually(name, || count(&node, "certificate refused") == 1);
-        // What the name check adds to the stock verifier is worded by it.
-        let words = [word, &said_by_identity(word)];
-        eventually(name, || words.iter().any(|word| !log.with(&["WARN", "node 2, dialled", word]).is_empty()));
+        eventually(name, || !log.with(&["WARN", "node 2, dialled", word]).is_empty());
         let greeted = runtime.block_on(greeted).expect("joined");
         assert_eq!(greeted, None, "{name}: nothing was said to it");
         no_event(&node);
         server.close(0u32.into(), b"");
     }
-}
-
-/// The log says the same thing in the verifier's debug form or in words, by direction.
-fn said_by_identity(word: &str) -> String {
-    match word {
-        "OtherCluster" => "belongs to cluster",
-        "NotPeer" => "not a peer's",
-        "Uris" => "URI names instead of one",
-        "DnsDiffers" => "URI and DNS names disagree",
-        "NotCanonical" => "not in canonical form",
-        other => other,
-    }
-    .to_owned()
 }
 
 /// Two dials from one address: an accepted one must not vouch for the next.

@@ -16,7 +16,7 @@ use super::revocations::Revocations;
 use crate::pki::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::pki::company::{CaBundle, CompanyError, PeerName};
 use crate::pki::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
-use crate::pki::tls::{Clock, PeerVerifier, acceptor_verifier, client_config, dialer_verifier, server_config};
+use crate::pki::tls::{Clock, acceptor_verifier, client_config, dialer_verifier, server_config};
 use crate::types::{ClusterId, NodeId};
 
 /// The names of the bundles in logs and metrics.
@@ -48,7 +48,7 @@ pub(super) struct OwnTrust {
     cas: Vec<CertificateDer<'static>>,
     lists: Vec<(String, UnixTime)>,
     revoked: Arc<Revocations>,
-    dialers: Arc<PeerVerifier>,
+    dialers: Arc<dyn ClientCertVerifier>,
     acceptors: Arc<WebPkiServerVerifier>,
 }
 
@@ -69,7 +69,7 @@ impl OwnTrust {
             cas,
             lists: expiry::lists(OWN_CA, crls),
             revoked: Arc::new(Revocations::new(crls, &[])),
-            dialers: dialer_verifier(cluster, Arc::clone(&roots), crls)?,
+            dialers: dialer_verifier(Arc::clone(&roots), crls)?,
             acceptors: acceptor_verifier(roots, crls)?,
         })
     }
@@ -163,15 +163,11 @@ impl PeerTrust {
         key: Arc<CertifiedKey>,
         clock: Clock,
     ) -> Result<Arc<QuicServerConfig>, CredentialsError> {
-        let verifier: Arc<dyn ClientCertVerifier> = match self {
-            Self::Own(own) => own.dialers.clone(),
-            Self::Company(company, own) => {
-                let mut hints = company.cas.subjects();
-                let trust = self.clone();
-                hints.extend(own.iter().flat_map(|own| own.dialers.root_hint_subjects().to_vec()));
-                client_verifier(hints, true, move |chain, now| trust.verify(chain, Holder::Dialer(None), now))
-            }
-        };
+        let mut hints = self.company().map(|company| company.cas.subjects()).unwrap_or_default();
+        hints.extend(self.own().into_iter().flat_map(|own| own.dialers.root_hint_subjects().to_vec()));
+
+        let trust = self.clone();
+        let verifier = client_verifier(hints, true, move |chain, now| trust.verify(chain, Holder::Dialer(None), now));
         server_config(key, clock, verifier)
     }
 
