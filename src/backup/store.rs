@@ -309,21 +309,13 @@ pub(crate) fn newest_of(dir: &Path, cluster: crate::types::ClusterId) -> io::Res
 #[derive(Debug)]
 pub(crate) struct BackupReader {
     file: File,
-    size: u64,
-    sha256: [u8; 32],
+    /// Bytes of the whole file.
+    pub(crate) size: u64,
+    /// SHA-256 of the whole file.
+    pub(crate) sha256: [u8; 32],
 }
 
 impl BackupReader {
-    /// Bytes of the whole file.
-    pub(crate) fn size(&self) -> u64 {
-        self.size
-    }
-
-    /// SHA-256 of the whole file.
-    pub(crate) fn sha256(&self) -> [u8; 32] {
-        self.sha256
-    }
-
     /// Up to `len` bytes of the file from `offset`; fewer only at its end.
     ///
     /// # Errors

@@ -37,7 +37,7 @@ impl BackupServiceImpl {
     /// If the directory cannot be created or read.
     pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
         BackupStore::open(&options.dir, options.limits)?;
-        Ok(Self::of_machine(node, options, Roles::default(), empty_router()))
+        Ok(Self::of_machine(node.untyped(), options, Roles::default(), empty_router()))
     }
 }
 

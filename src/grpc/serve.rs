@@ -20,7 +20,7 @@ use tracing::Instrument;
 use crate::config::limits::{MAX_COMMAND, MAX_LARGE_COMMAND, MAX_QUESTIONS};
 use crate::labels::NodeLabels;
 use crate::node::untyped::replica::any_replica;
-use crate::node::{AnyNode, RaftNode, Untyped};
+use crate::node::{AnyNode, RaftNode};
 use crate::pki::company::StatedName;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
@@ -288,7 +288,7 @@ pub(crate) struct Prepared {
     /// Serves all commands and sessions, whichever service they come through.
     pub(crate) machine: Arc<MachineService>,
     #[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "Conveyor's services use it"))]
-    pub(crate) backup: Option<BackupServiceImpl<Untyped>>,
+    pub(crate) backup: Option<BackupServiceImpl>,
 }
 
 impl EdgeBuilder {
@@ -689,11 +689,7 @@ fn reflect(others: Reflection<'static>, roles: &Roles, limits: EdgeLimits) -> Re
 }
 
 /// Starts the background tasks.
-fn background(
-    trust: Option<Arc<Trust>>,
-    backup: Option<BackupServiceImpl<Untyped>>,
-    span: tracing::Span,
-) -> Vec<AbortHandle> {
+fn background(trust: Option<Arc<Trust>>, backup: Option<BackupServiceImpl>, span: tracing::Span) -> Vec<AbortHandle> {
     let trust = trust.map(|trust| async move { trust.watch_expiry().await });
     let trust = trust.map(|watch| tokio::spawn(watch.instrument(span.clone())));
     let backup = backup.map(|backup| tokio::spawn(backup.run().instrument(span)));

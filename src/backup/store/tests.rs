@@ -52,14 +52,14 @@ fn what_is_written_is_read_back() {
     let size = listed.size;
     assert_eq!(size, (HEAD_LEN + body.len()) as u64);
     let mut reader = store.read(&id("a")).expect("read");
-    assert_eq!(reader.size(), size);
+    assert_eq!(reader.size, size);
 
     let mut whole = Vec::new();
     while (whole.len() as u64) < size {
         whole.extend(reader.chunk(whole.len() as u64, BUFFER).expect("chunk"));
     }
     let digest = aws_lc_rs::digest::digest(&SHA256, &whole);
-    assert_eq!(digest.as_ref(), reader.sha256());
+    assert_eq!(digest.as_ref(), reader.sha256);
     assert!(reader.chunk(size + 1, 10).expect("beyond").is_empty());
     assert_eq!(whole[HEAD_LEN..], body);
 

@@ -8,7 +8,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::grpc::BackupServiceImpl;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
-use crate::node::Untyped;
 use crate::proto::backup_server::Backup;
 use crate::proto::{self as own, SnapshotMetadata};
 use crate::router::RouterStateMachine;
@@ -21,7 +20,7 @@ use crate::proto::conveyor_etl::backup::{
 };
 
 #[derive(Debug)]
-pub(super) struct Backups(pub(super) BackupServiceImpl<Untyped>);
+pub(super) struct Backups(pub(super) BackupServiceImpl);
 
 #[tonic::async_trait]
 impl BackupService for Backups {

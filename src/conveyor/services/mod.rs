@@ -31,7 +31,6 @@ use crate::grpc::services::handlers::Handlers;
 use crate::grpc::services::machine::MachineService;
 use crate::grpc::{BackupServiceImpl, EdgeLimits, Role};
 use crate::node::RaftNode;
-use crate::node::Untyped;
 use crate::proto::fleet_server::FleetServer;
 use crate::router::RouterStateMachine;
 
@@ -142,7 +141,7 @@ impl Services {
     pub(super) fn add_backups(
         &self,
         routes: Routes,
-        service: BackupServiceImpl<Untyped>,
+        service: BackupServiceImpl,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
         add!(routes, BackupServiceServer::new(Backups(service)), self.max_message_bytes, check)

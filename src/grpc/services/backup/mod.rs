@@ -30,10 +30,9 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
-use crate::node::DefaultStateMachine;
 use crate::node::apply::full_disk::names_full_disk;
 use crate::node::untyped::replica::AnyReplica;
-use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
+use crate::node::{AnyNode, DEFAULT_DEADLINE, FrozenState, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
 use crate::proto::{
     CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse, GetStateMetadataRequest,
@@ -95,8 +94,9 @@ impl BackupOptions {
 ///
 /// The service keeps backups of a node's state, one file each in a directory of the node. Every call needs the role
 /// operator.
-pub struct BackupServiceImpl<S = DefaultStateMachine> {
-    node: RaftNode<S>,
+#[derive(Clone)]
+pub struct BackupServiceImpl {
+    node: AnyNode,
     empty: Arc<MakeReplica>,
     store: Arc<BackupStore>,
     preparation: Preparation,
@@ -113,34 +113,14 @@ pub struct BackupServiceImpl<S = DefaultStateMachine> {
     restored: watch::Sender<Option<ReplicaId>>,
 }
 
-// Derived, it would need `S: Clone`.
-impl<S> Clone for BackupServiceImpl<S> {
-    fn clone(&self) -> Self {
-        Self {
-            node: self.node.clone(),
-            empty: self.empty.clone(),
-            store: self.store.clone(),
-            preparation: self.preparation.clone(),
-            roles: self.roles.clone(),
-            job: self.job.clone(),
-            jobs: self.jobs.clone(),
-            sendings: self.sendings.clone(),
-            founding: self.founding.clone(),
-            waiting: self.waiting.clone(),
-            restored: self.restored.clone(),
-            ..*self
-        }
-    }
-}
-
-impl<S> std::fmt::Debug for BackupServiceImpl<S> {
+impl std::fmt::Debug for BackupServiceImpl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackupServiceImpl").field("store", &self.store).finish_non_exhaustive()
     }
 }
 
-impl<S: 'static> BackupServiceImpl<S> {
-    pub(crate) fn of_machine(node: RaftNode<S>, options: BackupOptions, roles: Roles, empty: Arc<MakeReplica>) -> Self {
+impl BackupServiceImpl {
+    pub(crate) fn of_machine(node: AnyNode, options: BackupOptions, roles: Roles, empty: Arc<MakeReplica>) -> Self {
         let store = Arc::new(BackupStore::unprepared(options.dir, options.limits));
         let in_use = node.budgets_in_use();
         in_use.declare_budget("uploads that come in", &store, BackupStore::uploads_under_way);
@@ -406,7 +386,7 @@ fn acquire(slots: &Arc<Semaphore>, limit: Limit) -> Result<OwnedSemaphorePermit,
 }
 
 #[tonic::async_trait]
-impl<S: 'static> Backup for BackupServiceImpl<S> {
+impl Backup for BackupServiceImpl {
     async fn get_state_metadata(
         &self,
         request: Request<GetStateMetadataRequest>,

@@ -19,7 +19,7 @@ use crate::types::ReplicaId;
 use super::errors::{ErrorBuilder, Reason, explain, full};
 use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
-impl<S: 'static> BackupServiceImpl<S> {
+impl BackupServiceImpl {
     pub(super) async fn restore(
         &self,
         request: RestoreSnapshotRequest,

@@ -81,7 +81,7 @@ impl Retries {
     }
 }
 
-impl<S: 'static> BackupServiceImpl<S> {
+impl BackupServiceImpl {
     /// Runs the background tasks of the service, for ever.
     pub(in crate::grpc) async fn run(self) {
         tokio::join!(self.forget_uploads(), self.make_automatic_backups());

@@ -1,5 +1,6 @@
 //! Streams backup files to and from clients.
 
+use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -33,12 +34,6 @@ pub struct Sending {
     ended: bool,
 }
 
-impl Sending {
-    fn new(chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>, idle_timeout: Duration) -> Self {
-        Self { chunks, idle_timeout, ended: false }
-    }
-}
-
 impl Stream for Sending {
     type Item = Result<SnapshotChunk, Status>;
 
@@ -62,8 +57,8 @@ async fn send_file(
     job: Job,
     (out, idle_timeout): (mpsc::Sender<Result<SnapshotChunk, Status>>, Duration),
 ) {
-    let size = reader.size();
-    let sha256 = reader.sha256();
+    let size = reader.size;
+    let sha256 = reader.sha256;
     let mut at = offset;
 
     loop {
@@ -108,7 +103,7 @@ async fn send_file(
     }
 }
 
-impl<S: 'static> BackupServiceImpl<S> {
+impl BackupServiceImpl {
     /// Checks a backup's file, and starts the task that sends it.
     pub(super) async fn begin_download(&self, request: &StreamSnapshotRequest) -> Result<Sending, Status> {
         let id = parse_id(&request.snapshot_id)?;
@@ -118,8 +113,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         let name = id.clone();
         // The permit moves along, so that it is held until the file has been read even if the caller is gone.
         let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
-        if request.offset > reader.size() {
-            let why = format!("is beyond the end, the file has {} bytes", reader.size());
+        if request.offset > reader.size {
+            let why = format!("is beyond the end, the file has {} bytes", reader.size);
             return Err(invalid("offset", why));
         }
 
@@ -132,7 +127,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             drop(permit);
         };
         tokio::spawn(sending.in_current_span());
-        Ok(Sending::new(receive, idle_timeout))
+        Ok(Sending { chunks: receive, idle_timeout, ended: false })
     }
 
     /// Receives an upload.
@@ -234,15 +229,15 @@ struct Arriving {
     /// Offset of the next chunk.
     at: u64,
     ended: bool,
-    data: Vec<u8>,
-    given: usize,
+    /// What is left of the current chunk.
+    data: VecDeque<u8>,
     /// Why a chunk was refused.
     wrong: Option<Status>,
 }
 
 impl Arriving {
     fn new(id: &BackupId, at: u64, chunks: mpsc::Receiver<SnapshotChunk>) -> Self {
-        Self { id: id.clone(), chunks, at, ended: false, data: Vec::new(), given: 0, wrong: None }
+        Self { id: id.clone(), chunks, at, ended: false, data: VecDeque::new(), wrong: None }
     }
 
     fn check(&self, chunk: &SnapshotChunk) -> Result<(), Status> {
@@ -267,7 +262,7 @@ impl Arriving {
 
 impl Read for Arriving {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.given == self.data.len() && !self.ended {
+        while self.data.is_empty() && !self.ended {
             let Some(chunk) = self.chunks.blocking_recv() else {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             };
@@ -277,16 +272,8 @@ impl Read for Arriving {
             }
             self.at += chunk.data.len() as u64;
             self.ended = chunk.is_last;
-            self.data = chunk.data;
-            self.given = 0;
+            self.data = chunk.data.into();
         }
-
-        let rest = self.data.get(self.given..).unwrap_or_default();
-        let now = rest.len().min(out.len());
-        if let (Some(to), Some(from)) = (out.get_mut(..now), rest.get(..now)) {
-            to.copy_from_slice(from);
-        }
-        self.given += now;
-        Ok(now)
+        self.data.read(out)
     }
 }

@@ -18,7 +18,7 @@ use super::space::Trigger;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
 
-impl<S: 'static> BackupServiceImpl<S> {
+impl BackupServiceImpl {
     /// The cluster of this node, 32 hexadecimal digits.
     pub(crate) fn cluster(&self) -> String {
         self.node.status().cluster.to_string()
@@ -26,7 +26,7 @@ impl<S: 'static> BackupServiceImpl<S> {
 
     /// The state that this node has applied. `T` has to be its state machine.
     pub(crate) async fn state<T: StateMachine>(&self) -> Arc<T::View> {
-        self.node.untyped().into_typed::<T>().state().await
+        self.node.clone().into_typed::<T>().state().await
     }
 
     /// Receives a backup file in pieces and stores it under a name made of its hash; the same file again is no error.
