@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 
 use crate::commands::output::{self, FormatArgs, say};
@@ -156,7 +156,7 @@ enum CertsCommand {
             {program} certs rotate trust --dir certs")]
     Rotate {
         /// Step to run
-        step: Option<RotateStep>,
+        step: Option<RotationStep>,
 
         #[command(flatten)]
         validity: Validity,
@@ -196,17 +196,6 @@ struct Validity {
     /// Validity of the certificates in days, at most 3650
     #[arg(long, default_value_t = LEAF_DAYS, value_parser = Unit::Days.any::<u32>())]
     days: u32,
-}
-
-/// A step of a CA rotation.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum RotateStep {
-    /// Create new CAs and trust both the old and the new
-    Trust,
-    /// Renew every certificate with the new CAs
-    Issue,
-    /// Trust only the new CAs
-    Retire,
 }
 
 impl NewNodes {
@@ -404,13 +393,7 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn rotate(dir: &Path, step: Option<RotateStep>, days: u32, json: bool) -> Result<(), Failure> {
-    let step = step.map(|step| match step {
-        RotateStep::Trust => RotationStep::Trust,
-        RotateStep::Issue => RotationStep::Issue,
-        RotateStep::Retire => RotationStep::Retire,
-    });
-
+fn rotate(dir: &Path, step: Option<RotationStep>, days: u32, json: bool) -> Result<(), Failure> {
     let files = match step {
         Some(step) => certs::rotate(dir, step, days)?,
         None => Vec::new(),

@@ -72,13 +72,6 @@ pub(crate) struct WatchArgs {
     raw: bool,
 }
 
-/// The JSON objects for one event of a watcher.
-struct Shown {
-    events: Vec<Value>,
-    /// Everything up to the node's current index has been received.
-    is_up_to_date: bool,
-}
-
 pub(crate) async fn run(args: WatchArgs, extension: Option<&Extension>) -> Result<(), Failure> {
     // Without a timeout of its own, a script waits for a cluster that is still starting.
     let is_limited = args.once && args.client.timeout.is_some();
@@ -124,18 +117,19 @@ async fn show(args: WatchArgs, is_limited: bool, extension: Option<&Extension>) 
         })?;
         if extension.is_some() {
             // Such values are messages, whose empty fields say nothing.
-            shown.events = shown.events.into_iter().map(output::prune).collect();
+            shown = shown.into_iter().map(output::prune).collect();
         }
         has_shown = true;
+        let is_up_to_date = shown.last().is_some_and(|event| event["event"] == "progress");
 
         let mut out = io::stdout().lock();
-        for event in shown.events {
+        for event in shown {
             let line = if client.json { output::document(event).to_string() + "\n" } else { columns(&event) };
             if !output::written(out.write_all(line.as_bytes())) {
                 return Ok(());
             }
         }
-        if !output::written(out.flush()) || (args.once && shown.is_up_to_date) {
+        if !output::written(out.flush()) || (args.once && is_up_to_date) {
             return Ok(());
         }
     }
@@ -232,15 +226,17 @@ fn machine_value(key: &str, bytes: &[u8], raw: bool) -> Result<Value, Failure> {
     })
 }
 
-fn events(news: MachineNews, value_of: impl Fn(&str, &[u8]) -> Result<Value, Failure>) -> Result<Shown, Failure> {
+/// The JSON objects for one event of a watcher.
+fn events(news: MachineNews, value_of: impl Fn(&str, &[u8]) -> Result<Value, Failure>) -> Result<Vec<Value>, Failure> {
+    let mark = |index: u64, event: &str| json!({ "index": index, "event": event });
     let mut events = Vec::new();
-    Ok(match news {
+    match news {
         MachineNews::State(part) => {
             for record in part.records {
                 let value = value_of(&record.key, &record.value)?;
-                events.push(state_event(part.index, &record.key, value));
+                events.push(json!({ "index": part.index, "event": "state", "key": record.key, "value": value }));
             }
-            Shown::state(events, part.index, part.complete)
+            events.extend(part.complete.then(|| mark(part.index, "progress")));
         }
         MachineNews::Changes(entry) => {
             for change in entry.changes {
@@ -248,15 +244,11 @@ fn events(news: MachineNews, value_of: impl Fn(&str, &[u8]) -> Result<Value, Fai
                 let value = bytes.map(|bytes| value_of(&change.key, bytes)).transpose()?;
                 events.push(change_event(entry.index, entry.time_ms, change.cause(), &change.key, value));
             }
-            Shown::changes(events)
         }
-        MachineNews::Progress { index } => Shown::progress(index),
-        MachineNews::Reset { index } => Shown::reset(index),
-    })
-}
-
-fn state_event(index: u64, key: &str, value: Value) -> Value {
-    json!({ "index": index, "event": "state", "key": key, "value": value })
+        MachineNews::Progress { index } => events.push(mark(index, "progress")),
+        MachineNews::Reset { index } => events.push(mark(index, "reset")),
+    }
+    Ok(events)
 }
 
 /// Without a value, the record was deleted.
@@ -272,27 +264,6 @@ fn change_event(index: u64, time_ms: u64, cause: WatchCause, key: &str, value: O
         event["value"] = value;
     }
     event
-}
-
-impl Shown {
-    fn state(mut records: Vec<Value>, index: u64, complete: bool) -> Self {
-        if complete {
-            records.extend(Self::progress(index).events);
-        }
-        Self { events: records, is_up_to_date: complete }
-    }
-
-    fn changes(events: Vec<Value>) -> Self {
-        Self { events, is_up_to_date: false }
-    }
-
-    fn progress(index: u64) -> Self {
-        Self { events: vec![json!({ "index": index, "event": "progress" })], is_up_to_date: true }
-    }
-
-    fn reset(index: u64) -> Self {
-        Self::changes(vec![json!({ "index": index, "event": "reset" })])
-    }
 }
 
 /// An event in columns: index, event, cause, key, record. Progress is not shown.

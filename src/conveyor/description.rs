@@ -75,7 +75,7 @@ pub(super) fn is_run_by_host(pipeline: &PipelineState) -> bool {
 }
 
 /// The service that runs a stage.
-pub(super) fn service_of(stage: &Stage) -> &str {
+pub(crate) fn service_of(stage: &Stage) -> &str {
     let selector = stage.service_selector.as_ref();
     let selected = selector.map_or("", |selector| &selector.service_name);
     let names = [selected, &stage.name, &stage.id];

@@ -36,7 +36,7 @@ mod capacity;
 #[cfg(feature = "conveyor")]
 mod delivery;
 #[cfg(feature = "conveyor")]
-mod description;
+pub(crate) mod description;
 pub(crate) mod edge;
 #[cfg(feature = "conveyor")]
 mod leader;

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use crate::proto::{self, Certainty};
 
 #[cfg(feature = "grpc")]
-pub(crate) use encoding::{RetryInfo, any, with_detail, with_details};
+pub(crate) use encoding::{RetryInfo, with_detail, with_details};
 
 /// The messages of google.rpc and google.protobuf that carry details.
 #[derive(Clone, PartialEq, Message)]
@@ -46,7 +46,7 @@ pub fn detail<M: Message + Name + Default>(status: &Status) -> Option<M> {
 }
 
 impl Any {
-    fn new(name: &str, message: &impl Message) -> Self {
+    pub(super) fn new(name: &str, message: &impl Message) -> Self {
         Self { type_url: format!("{TYPE_PREFIX}{name}"), value: message.encode_to_vec() }
     }
 
@@ -173,17 +173,13 @@ mod encoding {
         pub(crate) retry_delay: Option<prost_types::Duration>,
     }
 
-    pub(crate) fn any<M: Message>(name: &str, message: &M) -> Any {
-        Any::new(name, message)
-    }
-
     pub(crate) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
         let status = RpcStatus { code: code as i32, message: message.clone(), details };
         Status::with_details(code, message, status.encode_to_vec().into())
     }
 
     pub(crate) fn with_detail<M: Message + Name>(code: Code, message: String, detail: &M) -> Status {
-        with_details(code, message, vec![any(&M::full_name(), detail)])
+        with_details(code, message, vec![Any::new(&M::full_name(), detail)])
     }
 }
 
@@ -207,7 +203,7 @@ mod tests {
             for said in [Certainty::NoEffect, Certainty::Applied] {
                 let mut message = DynamicMessage::new(kind.clone());
                 message.set_field_by_name("certainty", Value::EnumNumber(said as i32));
-                let detail = any(kind.full_name(), &message);
+                let detail = Any::new(kind.full_name(), &message);
                 assert_eq!(certainty(&with(detail)), said, "{}", kind.full_name());
             }
         }
@@ -226,7 +222,7 @@ mod tests {
             assert_eq!(certainty(&Status::new(code, "why")), expected, "{code:?}");
         }
         // A detail that states no certainty proves nothing.
-        let silent = any(&proto::HandOverRefused::full_name(), &proto::HandOverRefused::default());
+        let silent = Any::new(&proto::HandOverRefused::full_name(), &proto::HandOverRefused::default());
         assert_eq!(certainty(&with(silent)), Certainty::Unknown);
     }
 }

@@ -13,7 +13,7 @@ use crate::proto::{
 };
 use crate::types::Limit;
 
-use super::details::{RetryInfo, any, with_detail, with_details};
+use super::details::{Any, RetryInfo, with_detail, with_details};
 use super::identity::Role;
 use super::redaction::{is_disk_full, without_cause};
 use super::refusal_size::shorten_text;
@@ -230,7 +230,7 @@ fn overloaded_status(detail: &Overloaded) -> Status {
     with_details(
         Code::ResourceExhausted,
         text,
-        vec![any(&Overloaded::full_name(), detail), any("google.rpc.RetryInfo", &retry)],
+        vec![Any::new(&Overloaded::full_name(), detail), Any::new("google.rpc.RetryInfo", &retry)],
     )
 }
 

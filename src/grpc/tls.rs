@@ -102,10 +102,10 @@ pub enum EdgeTlsError {
 ///
 /// Used by servers (the CA signs clients) and by clients (the CA signs the edge's certificates):
 /// it is the same client CA. For another CA, see [`from_company`](Self::from_company).
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct EdgeIdentity {
     chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+    key: Arc<PrivateKeyDer<'static>>,
     ca: Vec<CertificateDer<'static>>,
     crls: Vec<CertificateRevocationListDer<'static>>,
     company: Company,
@@ -123,20 +123,6 @@ pub(super) struct ClientTls {
     /// The cluster whose edge the server's certificate must name. None if `config` checks the name.
     pub(super) cluster: Option<ClusterId>,
     reloading: Option<Reloading>,
-}
-
-impl Clone for EdgeIdentity {
-    fn clone(&self) -> Self {
-        Self {
-            chain: self.chain.clone(),
-            key: self.key.clone_key(),
-            ca: self.ca.clone(),
-            crls: self.crls.clone(),
-            company: self.company.clone(),
-            omits_files: self.omits_files,
-            reloading: self.reloading.clone(),
-        }
-    }
 }
 
 /// Where the PEM files of an [`EdgeIdentity`] are.
@@ -192,6 +178,7 @@ impl EdgeIdentity {
         ca: Vec<CertificateDer<'static>>,
         crls: Vec<CertificateRevocationListDer<'static>>,
     ) -> Self {
+        let key = Arc::new(key);
         Self { chain, key, ca, crls, company: Company::default(), omits_files: false, reloading: None }
     }
 
@@ -231,6 +218,7 @@ impl EdgeIdentity {
         }
         Ok(Self {
             key: PrivateKeyDer::from_pem_slice(&key.1)
+                .map(Arc::new)
                 .map_err(|error| content(&key.0, "private key", error.to_string()))?,
             chain: parse_all(&cert, "certificate")?,
             ca: parse_all(&ca, "certificate")?,

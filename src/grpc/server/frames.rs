@@ -53,15 +53,10 @@ impl Farewell {
         let error = match u32::from_be_bytes(*code) {
             0 if self.awaits_answer => return Some("no answer to an HTTP/2 PING".to_owned()),
             0 => return None,
-            1 => "PROTOCOL_ERROR".to_owned(),
-            3 => "FLOW_CONTROL_ERROR".to_owned(),
-            6 => "FRAME_SIZE_ERROR".to_owned(),
-            9 => "COMPRESSION_ERROR".to_owned(),
-            11 => "ENHANCE_YOUR_CALM".to_owned(),
-            code => format!("error {code}"),
+            code => h2::Reason::from(code),
         };
         let text = String::from_utf8_lossy(text);
-        Some(format!("HTTP/2 {error} {text}").trim_end().to_owned())
+        Some(format!("HTTP/2 {error:?} {text}").trim_end().to_owned())
     }
 }
 

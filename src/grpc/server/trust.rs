@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::sync::Notify;
@@ -202,17 +201,13 @@ impl Trust {
             let node = NodeLabels::new(self.cluster, self.node);
             let next = expiry.look(node, ends, UnixTime::now());
             expiry.look_at_lists(node, lists, UnixTime::now());
-            wait(next, &self.reloaded).await;
+            let _ = tokio::time::timeout(next, self.reloaded.notified()).await;
         }
     }
 
     fn state(&self) -> MutexGuard<'_, Arc<InForce>> {
         lock(&self.state)
     }
-}
-
-async fn wait(time: Duration, sooner: &Notify) {
-    let _ = tokio::time::timeout(time, sooner.notified()).await;
 }
 
 #[cfg(test)]

@@ -84,7 +84,8 @@ impl State {
         if self.begins > Some(now) && old.is_valid_at(now) {
             new.company.certificate.clone_from(&old.company.certificate);
             if old.company.certificate.is_none() {
-                (new.chain, new.key) = old.presented();
+                let (chain, key) = old.presented();
+                (new.chain, new.key) = (chain, key.into());
             }
             tls.fallback = new.client().ok().map(|old| old.config);
         }

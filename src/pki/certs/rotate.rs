@@ -33,12 +33,13 @@ pub enum Rotation {
 
 /// The steps of a rotation, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "commands", derive(clap::ValueEnum))]
 pub enum RotationStep {
-    /// Generate the new pair, and add it to the bundles.
+    /// Create new CAs and trust both the old and the new.
     Trust,
-    /// Reissue every certificate that is not revoked, with a new key.
+    /// Renew every certificate that is not revoked with the new CAs, and with a new key.
     Issue,
-    /// Remove the old pair from the bundles.
+    /// Trust only the new CAs.
     Retire,
 }
 

@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::proto::conveyor_etl::router::{PipelineConfig, Stage, StageType};
+use crate::conveyor::description::service_of;
+use crate::proto::conveyor_etl::router::{PipelineConfig, StageType};
 
 #[derive(Serialize)]
 pub(super) struct Difference {
@@ -28,13 +29,6 @@ impl fmt::Display for Difference {
         }
         Ok(())
     }
-}
-
-/// The service that runs a stage.
-pub(super) fn service_of(stage: &Stage) -> &str {
-    let selected = stage.service_selector.iter().map(|selector| &selector.service_name);
-    let service = selected.chain([&stage.name]).find(|name| !name.is_empty());
-    service.unwrap_or(&stage.id)
 }
 
 fn services<'a>(config: &'a PipelineConfig, types: &[StageType]) -> Vec<&'a str> {

@@ -7,7 +7,6 @@ use serde::Serialize;
 
 use super::apply::{self, ApplyArgs};
 use super::changes::{Change, ChangeArgs, Editor, Step};
-use super::differences::service_of;
 use super::drawing::{Stage, draw};
 use super::names::NamespaceArgs;
 use super::ports::{SharedPort, shared_ports};
@@ -15,6 +14,7 @@ use super::reads::{self, ALL};
 use super::view::{ListViewArgs, View, ViewArgs, contains, passes, word};
 use crate::commands::client::Client;
 use crate::commands::output::{self, say};
+use crate::conveyor::description::service_of;
 use crate::proto::conveyor_etl::router::{self as described, PipelineConfig, StageType};
 use crate::proto::{PipelineDescription, StageDescription};
 use crate::router::RouterCommand;

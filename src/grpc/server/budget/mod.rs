@@ -3,7 +3,6 @@
 //! A [unary request](request) that does not fit is refused. The [ledger] decides which one that is. A large message
 //! of a [stream] waits instead.
 
-mod count;
 mod framing;
 mod ledger;
 pub(super) mod request;
@@ -14,8 +13,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
-use self::count::Count;
 use self::ledger::Ledger;
+use super::overload::tally::Tally;
 use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
@@ -38,7 +37,7 @@ pub(crate) struct RequestBudget {
     /// The bytes that streams may still take.
     for_streams: Arc<Semaphore>,
     /// The streams that wait for those bytes.
-    waiting_streams: Count,
+    waiting_streams: Tally,
 }
 
 impl RequestBudget {
@@ -50,7 +49,7 @@ impl RequestBudget {
             freed: Notify::new(),
             counts_streams,
             for_streams: Arc::new(Semaphore::new(Self::part_of_streams(limit))),
-            waiting_streams: Count::default(),
+            waiting_streams: Tally::default(),
         });
         in_use.declare_budget("bytes of large requests", &budget, |budget| lock(&budget.ledger).total());
         budget

@@ -19,11 +19,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
-use super::count::{Count, CountGuard};
 use super::framing::{Compression, PREFIX, message_len};
 use super::{RequestBudget, STEP, refusal};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_COMMAND;
+use crate::grpc::server::overload::tally::Tally;
 use crate::grpc::server::tonic_errors::too_large;
 use crate::grpc::status::invalid;
 use crate::node::STALL;
@@ -32,7 +32,7 @@ use crate::node::STALL;
 pub(crate) struct StreamAccount {
     budget: Arc<RequestBudget>,
     /// The stream's messages that have room, or wait for it.
-    messages: Count,
+    messages: Tally,
 }
 
 /// The room of one message. It is held until every item of that message has its outcome.
@@ -40,7 +40,7 @@ pub(crate) struct Room {
     budget: Arc<RequestBudget>,
     size: usize,
     _permit: OwnedSemaphorePermit,
-    _of_stream: CountGuard,
+    _of_stream: Tally,
 }
 
 impl Drop for Room {
@@ -53,13 +53,13 @@ impl Drop for Room {
 impl StreamAccount {
     /// There is none at a node without large commands, whose streams have only their own limits.
     pub(crate) fn new(budget: &Arc<RequestBudget>) -> Option<Arc<Self>> {
-        budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Count::default() }))
+        budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Tally::default() }))
     }
 
     async fn room(&self, size: usize) -> Room {
         let budget = &self.budget;
-        let of_stream = self.messages.enter();
-        let waiting = budget.waiting_streams.enter();
+        let of_stream = self.messages.part(1);
+        let waiting = budget.waiting_streams.part(1);
         // One message always fits.
         let permits = size.min(RequestBudget::part_of_streams(budget.limit));
         let permit = Arc::clone(&budget.for_streams).acquire_many_owned(permits as u32);
@@ -87,8 +87,8 @@ impl StreamAccount {
         let stalled = async {
             loop {
                 tokio::time::sleep(STALL).await;
-                let is_wanted = self.budget.waiting_streams.get() > 0;
-                if is_wanted && self.messages.get() > 0 {
+                let is_wanted = self.budget.waiting_streams.total() > 0;
+                if is_wanted && self.messages.total() > 0 {
                     return;
                 }
             }

@@ -2,7 +2,7 @@
 //! where commands come in.
 
 use super::is_printable_ascii;
-use crate::router::command::{FrequentCommand, RouterCommand, StageAssignment, StageTarget};
+use crate::router::command::{RouterCommand, StageAssignment, StageTarget};
 use crate::state_machine::CommandError;
 
 type Check = Result<(), CommandError>;
@@ -93,21 +93,14 @@ impl crate::router::RouterState {
                 let mut odd = offsets.keys().filter(|source| id("", source).is_err());
                 odd.all(|source| self.has_source(source, Some(group_id)))
             }
-            C::ReportSource { source_id, .. } | C::ResetWatermark { source_id, .. } => self.has_source(source_id, None),
-            _ => command.frequent().is_some_and(|frequent| self.has_source_of(frequent)),
-        }
-    }
-
-    fn has_source_of(&self, command: FrequentCommand<'_>) -> bool {
-        use FrequentCommand as C;
-        match command {
-            C::RenewLease { .. } => false,
-            C::CommitSourceOffset { source_id, .. } | C::AdvanceWatermark { source_id, .. } => {
-                self.has_source(source_id, None)
-            }
             C::CommitGroupOffset { group_id, source_id, .. } | C::CommitPartitionOffset { group_id, source_id, .. } => {
                 self.has_source(source_id, Some(group_id))
             }
+            C::CommitSourceOffset { source_id, .. }
+            | C::AdvanceWatermark { source_id, .. }
+            | C::ReportSource { source_id, .. }
+            | C::ResetWatermark { source_id, .. } => self.has_source(source_id, None),
+            _ => false,
         }
     }
 
