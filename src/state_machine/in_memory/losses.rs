@@ -79,8 +79,8 @@ fn check_replayed<C: Serialize + DeserializeOwned>(stored: &[u8], command: &C) -
     Err(io::Error::other(format!(
         "this program would ignore stored values ({}) and has other fields or variants in their place, so it would \
          apply another command: give a renamed one its stored name, with `#[serde(rename = \"...\")]`, and keep a \
-         removed one. If this is a rollback, or an `untagged` enum has taken one variant for another, first run the \
-         release that has applied the command, and take a snapshot on each node",
+         removed one. If this is a rollback, or the command has always been read this way, as with `untagged` or a \
+         rename in one direction, first run the release that has applied it, and take a snapshot on each node",
         names(&lost)
     )))
 }

@@ -483,6 +483,19 @@ fn a_variant_that_is_read_as_other_is_lost() {
     }
 }
 
+/// Its stored name would make the replay apply another command than the other nodes have.
+#[test]
+fn a_replay_that_stops_at_a_variant_which_was_never_read_asks_for_a_snapshot_first() {
+    stored! {
+        #[serde(rename_all(serialize = "lowercase"))]
+        enum Speed { Fast, #[serde(other)] Unknown }
+    }
+
+    let stored = to_bytes(&Speed::Fast).expect("encoded");
+    let why = replaying(|| InMemory::<Any<Speed>>::decode(&stored).map(drop)).expect_err("stopped").to_string();
+    assert!(why.contains("a rename in one direction, first run the release that has applied it"), "{why}");
+}
+
 #[test]
 fn a_conversion_with_a_fallback_is_no_removed_variant() {
     stored! { struct Contact { #[serde(deserialize_with = "valid")] mail: String } }
