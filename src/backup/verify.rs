@@ -96,7 +96,7 @@ fn state_bytes(file: &File) -> u64 {
 /// Restores a backup into `machine`, which is new.
 ///
 /// A large serde state has to be read twice if it borrows strings from its input, or converts values within `flatten`,
-/// `tag` or `untagged`. Only [`verify_file`] can do that.
+/// `tag` or `untagged`. It may also have to if its types have changed. Only [`verify_file`] can do that.
 /// Only that call knows the length of a file, too, so here each prefix must keep to [`BackupLimits::max_ratio`].
 ///
 /// # Errors
