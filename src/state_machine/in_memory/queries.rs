@@ -9,7 +9,7 @@ use std::marker::PhantomData;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::lossy_forms::{count_some_nones, has_some_nil};
+use super::lossy_forms::{count_some_nils, count_some_nones};
 use super::nil_marks::{FIXEXT_1, Marks, SOMES, UNUSED, is_marked, read_slice, read_unchecked, write_state};
 use super::places::{NIL, take_value};
 use super::read_response;
@@ -36,7 +36,7 @@ pub(crate) struct TypedQuery<Q> {
 
 /// Encodes a query or an answer again with marks, if its `plain` encoding has lost a `Some`.
 pub(crate) fn with_marks(value: &impl Serialize, plain: &[u8]) -> io::Result<Option<Vec<u8>>> {
-    if !plain.contains(&NIL) || !has_some_nil(value) {
+    if !plain.contains(&NIL) || count_some_nils(value) == 0 {
         return Ok(None);
     }
     let mut marked = Vec::with_capacity(plain.len());

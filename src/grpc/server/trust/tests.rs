@@ -1,6 +1,7 @@
 //! Handshakes in memory between a client and an edge, with a company's certificates.
 
 use std::assert_matches;
+use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls_pki_types::ServerName;

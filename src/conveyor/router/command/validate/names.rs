@@ -2,7 +2,7 @@
 //! where commands come in.
 
 use super::is_printable_ascii;
-use crate::router::command::{RouterCommand, StageAssignment, StageTarget};
+use crate::router::command::{FrequentCommand, RouterCommand, StageAssignment, StageTarget};
 use crate::state_machine::CommandError;
 
 type Check = Result<(), CommandError>;
