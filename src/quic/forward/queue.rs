@@ -431,10 +431,10 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::network::Recipient;
-    use crate::types::EntryKind;
+    use crate::network::{InLine, LinkClass, Recipient};
     use crate::types::random::Random;
-    use crate::wire::Extensions;
+    use crate::types::{EntryKind, envelope};
+    use crate::wire::{Extensions, ForwardAssembler, ForwardFrame, FrameLimits};
 
     /// Pushes a proposal. Returns whether it needs a connection, and its answer.
     fn push(forwards: &Forwards) -> (bool, Receiver<Forwarded>) {
@@ -487,6 +487,41 @@ mod tests {
             let expected = [2, 4, 0, 1, 3].map(|nth| (nth, Ok(ForwardOutcome::Deadline)));
             assert_eq!((Vec::from_iter(answers.try_iter()), forwards.held()), (expected.into(), 0));
         }
+    }
+
+    /// A leader of 0.2.0 announces no joined runs.
+    #[test]
+    fn joined_commands_get_their_own_envelopes_and_places_for_a_leader_that_takes_no_such_run() {
+        let at = envelope::InSession { session: 3, seq: 70, floor: 60 };
+        let commands: [&[u8]; 3] = [b"a", b"", b"bc"];
+        let mut packer = run::Packer::new(Some(at), 0, 0);
+        commands.iter().for_each(|command| packer.push(command));
+
+        let forwards = Forwards::default();
+        let (told, answers) = channel();
+        forwards.push([Forward {
+            kind: EntryKind::Command,
+            payload: packer.finish(),
+            line: Some(InLine { number: 9, place: 4 }),
+            reply: ForwardReply::to(Noted(told, 0), 3),
+            ..Forward::query(Vec::new(), Duration::from_secs(60), drop)
+        }]);
+        let mut burst = Burst::default();
+        assert_eq!(lock(&forwards.state).take(&mut burst, Instant::now()), 3);
+
+        let mut frames = ForwardAssembler::new(LinkClass::Forward, false, FrameLimits::default());
+        for chunk in burst.chunks {
+            frames.feed(chunk);
+        }
+        let Ok(Some(ForwardFrame::Batch(sent))) = frames.next_frame() else { panic!("they share one batch") };
+        assert_eq!(sent.len(), 3);
+        for (nth, (request, payload)) in (0_u64..).zip(sent) {
+            assert_eq!(request.sequenced, Some(InLine { number: 9, place: 4 + nth }));
+            assert_eq!(payload, envelope::sealed(Some(at.after(nth)), commands[nth as usize]));
+            assert_eq!(forwards.answered([(request.ids(), ForwardOutcome::Deadline)]), Ok(()));
+            assert_eq!(answers.try_recv(), Ok((nth, Ok(ForwardOutcome::Deadline))));
+        }
+        assert_eq!(forwards.held(), 0);
     }
 
     #[test]
