@@ -56,8 +56,10 @@ pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
 };
 
+#[cfg(feature = "server")]
+pub(crate) use handle::Untyped;
 #[cfg(feature = "grpc")]
-pub(crate) use handle::{AnyNode, Untyped, within};
+pub(crate) use handle::{AnyNode, within};
 #[cfg(feature = "conveyor")]
 pub(crate) use watch::OwnWatch;
 #[cfg(feature = "grpc")]
