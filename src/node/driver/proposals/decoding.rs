@@ -40,19 +40,26 @@ pub(crate) struct Decoder(mpsc::Sender<Weak<Job>>);
 struct Job {
     payload: Bytes,
     count: usize,
-    /// Those of the next commands that the driver has not taken yet.
-    verdicts: Mutex<Vec<Verdict>>,
+    /// Those of the next commands that the driver has not taken yet. A single command's needs no allocation.
+    verdicts: Mutex<(Option<Verdict>, Vec<Verdict>)>,
 }
 
 impl Job {
     /// Decodes the commands while a proposal waits for them, and calls `tell` after each part.
     fn run(self: Arc<Self>, checker: Checker, kind: EntryKind, tell: impl Fn()) {
+        let mut verdicts = checker.verdicts(kind, &self.payload, self.count);
+        if self.count == 1 {
+            let only = verdicts.next();
+            lock(&self.verdicts).0 = only;
+            return tell();
+        }
+
         let mut begun = Instant::now();
         let mut part = Vec::new();
-        for (nth, verdict) in (1..).zip(checker.verdicts(kind, &self.payload, self.count)) {
+        for (nth, verdict) in (1..).zip(verdicts) {
             part.push(verdict);
             if nth == self.count || looks_at_clock(nth) && begun.elapsed() >= PART {
-                lock(&self.verdicts).append(&mut part);
+                lock(&self.verdicts).1.append(&mut part);
                 tell();
                 begun = Instant::now();
                 if Arc::strong_count(&self) == 1 {
@@ -133,7 +140,8 @@ impl Decoding {
     /// Takes the first commands if they are decoded, with the node that forwarded them. Fills in their `verdicts`.
     fn pop_decoded(&mut self, verdicts: &mut Vec<Verdict>) -> Option<(PendingProposal, Option<ReplicaId>)> {
         let first = self.waiting.front_mut()?;
-        verdicts.append(&mut lock(&first.job.verdicts));
+        let (only, of_run) = std::mem::take(&mut *lock(&first.job.verdicts));
+        verdicts.extend(only.into_iter().chain(of_run));
         if verdicts.is_empty() {
             return None;
         }
