@@ -172,7 +172,7 @@ impl Calls {
                 2 => RouterCommand::UseLevel2 {},
                 _ => RouterCommand::UseLevel3 {},
             };
-            // The node needs this command whoever calls, so it is no matter for the host's rules.
+            // The node needs this command for any caller, so the host's rules do not apply to it.
             let own = Sender { caller: None, role: Role::Writer, origin: Origin::default(), deadline };
             Box::pin(self.respond(command, &own)).await?;
         }
