@@ -263,6 +263,7 @@ async fn serve<C: Calls>(
         }
 
         let is_held = starter.is_held(&calls);
+        let of_name = starter.of_name.as_ref().filter(|_| is_held).map(|(window, _)| window.wait());
         let may_go_on = end.is_none() && in_flight.has_room(C::MAX_IN_FLIGHT) && outbox.has_room();
         let has_work = starter.message.is_some() || starter.backlog > 0;
         let may_read = may_go_on && !has_work;
@@ -281,8 +282,9 @@ async fn serve<C: Calls>(
             turn = poll_fn(|context| starter.poll_turn(context)), if may_start => {
                 end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
             }
-            // The block makes a timer only if this branch is polled.
-            () = async { tokio::time::sleep(BACKLOG_TIME).await }, if is_held => {}
+            () = pause(of_name), if is_held => if let Some((window, _)) = &mut starter.of_name {
+                window.has_waited = true;
+            },
             message = incoming.next(), if may_read => match message.transpose() {
                 Ok(Some(message)) => match PendingItems::new(message) {
                     Ok(message) => starter.message = Some(message),
@@ -349,6 +351,7 @@ impl Starter {
     /// Commands with long deadlines count here too, since those of another name would wait behind them.
     fn room_of_name(&mut self, in_flight: InFlight) -> usize {
         self.of_name.as_mut().map_or(usize::MAX, |(window, node)| {
+            window.has_run = self.backlog > 0;
             window.hold(in_flight.count, in_flight.bytes);
             window.room(node)
         })
@@ -398,6 +401,14 @@ impl Starter {
             window.hold(calls.in_window());
         }
         Ok(())
+    }
+}
+
+/// Ends when a stream that a window holds should ask again.
+async fn pause(of_name: Option<impl Future<Output = ()>>) {
+    match of_name {
+        Some(wait) => wait.await,
+        None => tokio::time::sleep(BACKLOG_TIME).await,
     }
 }
 

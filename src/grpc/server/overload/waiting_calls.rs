@@ -88,6 +88,10 @@ impl<'a> WaitingCalls<'a> {
 
     /// Returns the call if it may begin at once, and otherwise keeps it.
     pub(crate) fn admit(&mut self, call: NewCall) -> Option<NewCall> {
+        if let Some(name) = &self.others.flow.name {
+            name.note_call();
+        }
+
         // Calls that still wait after an overload keep their place.
         if !self.others.flow.overload.is_on() && self.len() == 0 {
             return Some(call);
