@@ -13,29 +13,22 @@ use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, Encoding, machine};
+use super::machine_attempts::{EncodedCommand, Encoding};
 use super::reads::{ReadAttempt, read_options};
-use super::sessions::position::{Command, request_with_founding};
+use super::sessions::position::request_with_founding;
 use super::streams::call_stream::StreamOutcome;
-use super::streams::items::{MachineAnswer, timeout_ms, write_query};
+use super::streams::items::{MAX_ANSWER, MachineAnswer, timeout_ms, write_query};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::grpc::details::{is_of_host, of_host};
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
+use crate::proto::machine_client::MachineClient;
 use crate::proto::{Invalid, MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
 use crate::state_machine::queries::{read_answer, with_marks};
-use crate::state_machine::{StateMachine, to_bytes};
+use crate::state_machine::to_bytes;
 use crate::types::LogIndex;
 
 impl Client {
-    pub(super) async fn propose_typed<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<(LogIndex, S::Response), ClientError> {
-        let command = EncodedCommand::of::<S>(command)?;
-        self.decode::<S>(command.replicate(self, None, &mut self.single()).await?)
-    }
-
     /// As [`TypedClient::propose`](super::TypedClient::propose), for a program without the state machine's types. It
     /// takes what [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`]
     /// returned. It states no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
@@ -44,7 +37,7 @@ impl Client {
     /// As that call.
     pub async fn propose_bytes(&self, command: impl Into<Vec<u8>>) -> Result<MachineProposeResponse, ClientError> {
         let command = EncodedCommand::untyped(command.into(), 1);
-        command.replicate(self, None, &mut self.single()).await
+        self.replicate(&command, None, &mut self.single()).await
     }
 
     /// Asks any node a query, which the function that was given to `EdgeBuilder::serve_machine` answers. The result
@@ -181,7 +174,8 @@ async fn unary_query(mut channel: Channel, request: Request<MachineReadRequest>)
     let ready = std::future::poll_fn(|context| channel.poll_ready(context)).await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
 
-    let (metadata, response, _) = machine(channel).read(request).await?.into_parts();
+    let mut machine = MachineClient::new(channel).max_decoding_message_size(MAX_ANSWER);
+    let (metadata, response, _) = machine.read(request).await?.into_parts();
     Ok(MachineAnswer {
         data: Some(response.answer),
         at: response.at.unwrap_or_default(),

@@ -4,7 +4,7 @@
 //! risk only if half of its deadline has passed and its slot would come too late, as in a burst behind a proxy.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -15,18 +15,17 @@ use tonic::{Code, ConnectError, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::Client;
+use super::attempts::{Attempts, Command};
 use super::connections::leader::Connection;
-use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::failures::is_missing_route;
-use super::hedge::OpenAttempts;
-use super::retry::{Attempt, Attempted, Single, answer_by, deadline, retry, time_left, why_unanswered};
-use super::sessions::position::{Command, Position, request_with_founding};
+use super::retry::{Attempt, Attempted, answer_by, time_left, why_unanswered};
+use super::sessions::calls::Services;
+use super::sessions::position::{Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
-use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
+use super::streams::items::{MAX_ANSWER, MachineAnswer};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, READS_MARKS, founding};
-use crate::proto::machine_client::MachineClient;
 use crate::proto::{MachineProposeResponse, MachineSubmitRequest, ReadAt};
 use crate::session::AttemptError;
 use crate::state_machine::StateMachine;
@@ -141,75 +140,45 @@ impl Encoding {
     }
 }
 
-pub(super) fn machine(channel: Channel) -> MachineClient<Channel> {
-    MachineClient::new(channel).max_decoding_message_size(MAX_ANSWER)
-}
-
 impl Command for EncodedCommand {
     type Response = MachineProposeResponse;
 
-    async fn replicate(
-        &self,
-        client: &Client,
-        position: Option<&Position<'_>>,
-        round: &mut Single,
-    ) -> Result<MachineProposeResponse, ClientError> {
-        let _room = client.room_for_one(round).await?;
-        let attempts = CommandAttempts {
-            client,
-            command: self,
-            position,
-            until: deadline(round),
-            may_stream: AtomicBool::new(!self.encoding.is_from_json),
-            open: OpenAttempts::default(),
-        };
-        let response = retry(round, position.is_some(), |_, _| attempts.attempt()).await;
-        response.ok_or_else(|| ClientError::of(round.failure(0)))
-    }
-}
+    const SERVICES: Services = &["MachineCommands"];
 
-/// What the attempts of one command have in common.
-struct CommandAttempts<'a> {
-    client: &'a Client,
-    command: &'a EncodedCommand,
-    position: Option<&'a Position<'a>>,
-    until: Instant,
-    /// In a session, only the first attempt may share a stream. A balancer gives each later one to another node.
-    may_stream: AtomicBool,
-    open: OpenAttempts,
-}
-
-impl CommandAttempts<'_> {
-    /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely
-    /// needs are boxed.
-    async fn attempt(&self) -> Attempted<MachineProposeResponse> {
-        let connection = self.client.inner.leader.connection(self.until).await?;
+    async fn attempt(&self, attempts: &Attempts<'_>) -> Attempted<MachineProposeResponse> {
+        let connection = attempts.client.inner.leader.connection(attempts.until).await?;
         connection.link.catch_up().await;
-        if self.position.is_none() {
-            return Box::pin(self.attempt_without_session(connection)).await;
+        if attempts.position.is_none() {
+            return Box::pin(attempts.without_session(self, connection)).await;
         }
-        if !self.may_stream.swap(false, Ordering::Relaxed) {
-            return Box::pin(self.unary_attempt(connection)).await;
+        if self.encoding.is_from_json || !attempts.may_stream.swap(false, Ordering::Relaxed) {
+            return Box::pin(attempts.unary(self, connection)).await;
         }
 
         let written = connection.link.bytes_written();
-        let sent = match self.route(&connection) {
+        let sent = match attempts.route(self, &connection) {
             Route::Stream(sent) => sent,
-            Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
+            Route::Unary(_in_progress) => return Box::pin(attempts.unary(self, connection)).await,
         };
 
-        let evaluating = match sent.outcome_by(self.until).await {
-            StreamOutcome::Answered(Ok(reply)) => return Ok(self.client.applied(reply)),
-            outcome => Box::pin(self.after_stream(outcome, connection, written)),
+        let evaluating = match sent.outcome_by(attempts.until).await {
+            StreamOutcome::Answered(Ok(reply)) => return Ok(attempts.client.applied(reply)),
+            outcome => Box::pin(attempts.after_stream(self, outcome, connection, written)),
         };
         evaluating.await
     }
+}
 
-    async fn attempt_without_session(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
+impl Attempts<'_> {
+    async fn without_session(
+        &self,
+        command: &EncodedCommand,
+        connection: Arc<Connection>,
+    ) -> Attempted<MachineProposeResponse> {
         let Self { client, until, .. } = *self;
         let limit = connection.link.call_limit();
         if let Some(_slot) = limit.try_slot() {
-            return self.unary_attempt(Arc::clone(&connection)).await;
+            return self.unary(command, Arc::clone(&connection)).await;
         }
 
         let patience = client.inner.deadline / 2;
@@ -230,15 +199,16 @@ impl CommandAttempts<'_> {
                 return Ok(Attempt::elsewhere("the client has left the node"));
             }
             if let Ok(_slot) = slot {
-                return self.unary_attempt(Arc::clone(&connection)).await;
+                return self.unary(command, Arc::clone(&connection)).await;
             }
 
             // An overloaded node has lowered its limit in order to get fewer commands.
-            let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
+            let may_stream =
+                !command.encoding.is_from_json && self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
             let left = time_left(until);
             // A sixth of that time is a margin, since the pace varies.
             if limit.takes_longer(&mut ticket, left * 5 / 6) && left <= patience && may_stream {
-                match self.route(&connection) {
+                match self.route(command, &connection) {
                     Route::Stream(sent) => break sent,
                     Route::Unary(call) => _in_progress = Some(call),
                 }
@@ -247,45 +217,34 @@ impl CommandAttempts<'_> {
         drop(waiting);
 
         // If the node refuses such fields, only a unary call can name the program.
-        let is_newer = self.command.may_have_newer_fields();
+        let is_newer = command.may_have_newer_fields();
         self.may_stream.store(!is_newer, Ordering::Relaxed);
         let outcome = sent.outcome_by(until).await;
-        let client = client.clone();
-        Box::pin(client.evaluate_streamed(outcome, connection, is_newer, until)).await
+        Box::pin(client.clone().evaluate_streamed(outcome, connection, is_newer, until)).await
     }
 
-    fn route(&self, connection: &Connection) -> Route {
-        let now = Instant::now();
-        let call = NewCall {
-            channel: &connection.link.channel,
-            in_use: &self.client.inner.in_use,
-            payload: self.command.bytes.len(),
-            overdue: self.position.map(|_| now + NODE_TIMEOUT),
-            until: self.until,
-        };
-
-        let fields = CommandFields {
-            session: self.position.map(Position::fields),
-            timeout_ms: timeout_ms(now, self.until),
-            forward: self.client.inner.forward,
-        };
+    fn route(&self, command: &EncodedCommand, connection: &Connection) -> Route {
+        let EncodedCommand { bytes, version, .. } = command;
+        let Self { client, until, .. } = *self;
+        let link = &connection.link;
+        let (fields, overdue) = self.item(Instant::now());
+        let call =
+            NewCall { channel: &link.channel, in_use: &client.inner.in_use, payload: bytes.len(), overdue, until };
         let founding = self.position.and_then(|position| position.session.founding);
-        let EncodedCommand { bytes, version, .. } = self.command;
-
-        let lane = &connection.link.commands;
-        lane.route(call, |item| fields.write_machine(item, bytes, *version, founding))
+        link.commands.route(call, |item| fields.write_machine(item, bytes, *version, founding))
     }
 
     /// `written` is the link's count of bytes before the attempt.
     async fn after_stream(
         &self,
+        command: &EncodedCommand,
         outcome: StreamOutcome<MachineResult>,
         connection: Arc<Connection>,
         written: u64,
     ) -> Attempted<MachineProposeResponse> {
         if Instant::now() < self.until {
             match outcome {
-                StreamOutcome::NotStarted(_) => return self.unary_attempt(connection).await,
+                StreamOutcome::NotStarted(_) => return self.unary(command, connection).await,
                 // A proxy may have cut only the stream. The next attempt is unary, and shows whether the node is lost.
                 StreamOutcome::Lost(why) if connection.link.is_connected() => {
                     return Ok(Attempt::Unknown(why));
@@ -295,32 +254,27 @@ impl CommandAttempts<'_> {
         }
 
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
-        let attempt = self.client.clone().evaluate_streamed(
-            outcome,
-            Arc::clone(&connection),
-            self.command.may_have_newer_fields(),
-            self.until,
-        );
-
+        let is_newer = command.may_have_newer_fields();
+        let attempt = self.client.clone().evaluate_streamed(outcome, Arc::clone(&connection), is_newer, self.until);
         if !is_overdue {
             return attempt.await;
         }
         self.client.inner.leader.await_overdue(&connection, &self.open, written, Box::pin(attempt)).await
     }
 
-    async fn unary_attempt(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
+    async fn unary(&self, command: &EncodedCommand, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
         let session = self.position.map(Position::fields);
         let founding = self.position.and_then(|position| position.session.founding);
         let client = self.client.clone();
         let to = Arc::clone(&connection);
-        let encoding = self.command.encoding;
+        let encoding = command.encoding;
         let until = self.until;
 
         let message = MachineSubmitRequest {
-            command: self.command.bytes.clone(),
+            command: command.bytes.clone(),
             forward: client.inner.forward,
             session,
-            version: self.command.version.into(),
+            version: command.version.into(),
         };
 
         let attempt = Box::pin(async move {

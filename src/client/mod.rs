@@ -81,6 +81,7 @@
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
 mod at_leader;
+mod attempts;
 mod connections;
 #[cfg(feature = "router")]
 #[path = "../conveyor/client/mod.rs"]
@@ -131,6 +132,7 @@ use crate::session::pool::SessionPool;
 use connections::leader::Leader;
 use connections::nodes::Nodes;
 use foundings::Foundings;
+use sessions::calls::Services;
 
 /// Longer deadlines are shortened to this, since no clock could represent their end.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -190,9 +192,9 @@ struct Inner {
     /// The task of [`Client::follow_members`], which ends when this is dropped.
     poller: OnceLock<JoinSet<()>>,
     sessions: Arc<SessionPool>,
+    /// Where the sessions of that pool were opened, and so are closed.
+    pool_services: OnceLock<Services>,
     foundings: Foundings,
-    /// The pool has been used for another state machine than the router's.
-    has_own_machine: AtomicBool,
     /// A response that could not be decoded has been logged.
     has_logged_undecodable: AtomicBool,
     /// The number of permits in `room`.
@@ -232,8 +234,8 @@ impl Client {
                 nodes,
                 poller: OnceLock::new(),
                 sessions: Arc::default(),
+                pool_services: OnceLock::new(),
                 foundings: Foundings::default(),
-                has_own_machine: AtomicBool::new(false),
                 has_logged_undecodable: AtomicBool::new(false),
                 under_way,
                 room: in_use.semaphore("commands under way", under_way),

@@ -2,13 +2,13 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::attempts::Command;
 use super::error::ClientError;
-use super::machine_attempts::Encoding;
+use super::machine_attempts::{EncodedCommand, Encoding};
 use super::retry::now;
 use super::sessions::numbered::NumberedCommand;
 use super::sessions::session::Session;
@@ -79,7 +79,8 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// An applied command ends as [`ClientError::AnswerNotKept`] if `S` does not encode or cannot decode its response,
     /// or if a response of more than 16 KiB is lost on its way.
     pub async fn propose_once(&self, command: &S::Command) -> Result<S::Response, ClientError> {
-        self.client.propose_typed_once::<S>(command).await
+        let command = EncodedCommand::of::<S>(command)?;
+        Ok(self.client.decode::<S>(self.client.in_pooled_session(&command).await?)?.1)
     }
 
     /// Applies the commands in order, each exactly once, and returns their responses in that order. The call repeats
@@ -165,7 +166,8 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// # Errors
     /// As `propose`.
     pub async fn propose_indexed(&self, command: &S::Command) -> Result<(LogIndex, S::Response), ClientError> {
-        self.client.propose_typed::<S>(command).await
+        let command = EncodedCommand::of::<S>(command)?;
+        self.client.decode::<S>(self.client.replicate(&command, None, &mut self.client.single()).await?)
     }
 
     /// Opens a session, in which you can ask for the outcome of a command beyond the deadline of one call.
@@ -173,8 +175,8 @@ impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
     /// # Errors
     /// As [`Client::open_session`].
     pub async fn open_session(&self) -> Result<TypedSession<S>, ClientError> {
-        self.client.inner.has_own_machine.store(true, Ordering::Relaxed);
-        Ok(TypedSession { session: self.client.open_session().await?, machine: PhantomData })
+        let session = self.client.open_session_at(EncodedCommand::SERVICES).await?;
+        Ok(TypedSession { session, machine: PhantomData })
     }
 
     /// Asks any node a query. Returns the answer with the index of the state that it reflects. [`Client::query`] says

@@ -1,7 +1,6 @@
 //! The calls that open, renew and close a session, all of which are safe to repeat.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use prost::Message;
 use tokio::time::Instant;
@@ -11,11 +10,11 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::position::request_with_founding;
+use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::failures::is_missing_route;
 use crate::client::hedge::OpenAttempts;
 use crate::client::retry::{Attempt, Attempted, answer_by, retry_harmless};
-use crate::client::{Client, Inner};
 use crate::grpc::details::is_final;
 use crate::grpc::{POOLED, detail, founding};
 use crate::proto::{
@@ -23,6 +22,9 @@ use crate::proto::{
 };
 use crate::session::pool::SessionId;
 use crate::types::Incarnation;
+
+/// The gRPC services that are asked in turn for a session. A node has sessions only in the service for its commands.
+pub(in crate::client) type Services = &'static [&'static str];
 
 /// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +38,7 @@ pub(in crate::client) enum Purpose {
 
 /// What the attempts of one call have in common.
 struct SessionCall<Q> {
+    services: Services,
     method: &'static str,
     message: Q,
     founding: Option<Incarnation>,
@@ -44,32 +47,22 @@ struct SessionCall<Q> {
     open_attempts: OpenAttempts,
 }
 
-impl Inner {
-    /// The services with calls for sessions, of which a node has one. The likely one comes first, since a second call
-    /// would queue behind the commands that other callers have sent meanwhile.
-    pub(in crate::client) fn session_services(&self) -> [&'static str; 2] {
-        match self.has_own_machine.load(Ordering::Relaxed) {
-            true => ["MachineCommands", "Router"],
-            false => ["Router", "MachineCommands"],
-        }
-    }
-}
-
 impl Client {
     pub(in crate::client) async fn open_session_id(
         &self,
+        services: Services,
         until: Instant,
         purpose: Purpose,
     ) -> Result<SessionId, ClientError> {
         let open = OpenSessionRequest { forward: self.inner.forward };
-        let opening = self.session_call("OpenSession", open, None, until, purpose);
+        let opening = self.session_call(services, "OpenSession", open, None, until, purpose);
         let opened: Response<OpenSessionResponse> = opening.await?;
         Ok(SessionId { index: opened.get_ref().session, founding: founding::read(opened.metadata()) })
     }
 
-    pub(in crate::client) async fn close_session(&self, id: SessionId) -> Result<(), ClientError> {
+    pub(in crate::client) async fn close_session(&self, services: Services, id: SessionId) -> Result<(), ClientError> {
         let close = CloseSessionRequest { session: id.index, forward: self.inner.forward };
-        match self.session_call("CloseSession", close, id.founding, self.until(), Purpose::Other).await {
+        match self.session_call(services, "CloseSession", close, id.founding, self.until(), Purpose::Other).await {
             // Closed by an earlier attempt, or expired.
             Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
             closed => closed.map(|_: Response<CloseSessionResponse>| ()),
@@ -78,6 +71,7 @@ impl Client {
 
     pub(in crate::client) async fn session_call<Q, A>(
         &self,
+        services: Services,
         method: &'static str,
         message: Q,
         founding: Option<Incarnation>,
@@ -88,7 +82,8 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let call = SessionCall { method, message, founding, until, purpose, open_attempts: OpenAttempts::default() };
+        let call =
+            SessionCall { services, method, message, founding, until, purpose, open_attempts: OpenAttempts::default() };
         retry_harmless(until, || self.session_attempt(&call)).await
     }
 
@@ -97,13 +92,12 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let SessionCall { method, message, founding, until, purpose, .. } = *call;
+        let SessionCall { services, method, message, founding, until, purpose, .. } = *call;
         let connection = self.inner.leader.connection(until).await?;
 
         let client = self.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {
-            let services = client.inner.session_services();
             let request = move || {
                 let mut request = request_with_founding(message, founding, until);
                 if purpose == Purpose::OpenForPool {
@@ -111,7 +105,7 @@ impl Client {
                 }
                 request
             };
-            let answer = call_either_service(to.channel(), services, method, request);
+            let answer = call_service(to.channel(), services, method, request);
             let leader = &client.inner.leader;
             match answer_by(until, answer).await {
                 Ok(answer) => {
@@ -134,33 +128,23 @@ fn ends_call(status: &Status, purpose: Purpose) -> bool {
         || purpose == Purpose::OpenForPool && detail::<Overloaded>(status).is_some()
 }
 
-/// Makes one call, at the second service if the node lacks the first.
-pub(in crate::client) async fn call_either_service<Q, A>(
+/// Makes one call, at the first of the `services` that the node has.
+pub(in crate::client) async fn call_service<Q: Message + 'static, A: Message + Default + 'static>(
     channel: Channel,
-    [first, second]: [&'static str; 2],
+    services: Services,
     method: &'static str,
     request: impl Fn() -> Request<Q>,
-) -> Result<Response<A>, Status>
-where
-    Q: Message + Copy + 'static,
-    A: Message + Default + 'static,
-{
-    match unary(channel.clone(), first, method, request()).await {
-        Err(status) if status.code() == Code::Unimplemented => {}
-        answer => return answer,
-    }
-    unary(channel, second, method, request()).await
-}
-
-async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: Channel,
-    service: &'static str,
-    method: &'static str,
-    request: Request<Q>,
 ) -> Result<Response<A>, Status> {
-    let path = format!("/conveyor.raft.v1.{service}/{method}");
-    let path = path.try_into().expect("names of methods are valid in a path");
     let mut grpc = tonic::client::Grpc::new(channel);
-    grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    grpc.unary(request, path, ProstCodec::default()).await
+    let mut missing = Status::unimplemented(method);
+    for service in services {
+        let path = format!("/conveyor.raft.v1.{service}/{method}");
+        let path = path.try_into().expect("names of methods are valid in a path");
+        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        match grpc.unary(request(), path, ProstCodec::default()).await {
+            Err(status) if status.code() == Code::Unimplemented => missing = status,
+            answer => return answer,
+        }
+    }
+    Err(missing)
 }

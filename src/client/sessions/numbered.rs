@@ -3,8 +3,8 @@
 use std::marker::PhantomData;
 
 use super::numbers::Reservation;
-use super::position::Command;
 use super::session::Session;
+use crate::client::attempts::Command;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::Single;
@@ -31,7 +31,7 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         let client = &self.session.client;
         let position = self.session.position(self.reserved.first);
         self.round.restart(client.timeout());
-        self.command.replicate(client, Some(&position), &mut self.round).await
+        client.replicate(&self.command, Some(&position), &mut self.round).await
     }
 }
 

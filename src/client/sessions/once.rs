@@ -1,35 +1,24 @@
 //! Exactly once, in sessions that the client keeps.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::calls::{Purpose, call_either_service};
-use super::position::{Command, Position, request_with_founding};
+use super::calls::{Purpose, Services, call_service};
+use super::position::{Position, request_with_founding};
+use crate::client::attempts::Command;
 use crate::client::error::ClientError;
-use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::{pause, time_left};
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
 use crate::proto::{CloseSessionRequest, CloseSessionResponse, Overloaded};
 use crate::session::Round;
 use crate::session::pool::{PooledSession, Turn};
-use crate::state_machine::StateMachine;
 
 /// # Exactly once
 impl Client {
-    pub(in crate::client) async fn propose_typed_once<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<S::Response, ClientError> {
-        let command = EncodedCommand::of::<S>(command)?;
-        self.inner.has_own_machine.store(true, Ordering::Relaxed);
-        Ok(self.decode::<S>(self.in_pooled_session(&command).await?)?.1)
-    }
-
     /// Closes the sessions that the client and its clones keep for `propose_once` and batches, except those in use.
     /// Await this before your program ends, since all clients share the cluster's limit of sessions, and only from
     /// feature level 5 on does a full table give them up. Later calls open new ones.
@@ -37,9 +26,10 @@ impl Client {
     /// A session that cannot be closed within the deadline expires after ten minutes. Dropping the last clone also
     /// closes the sessions, but only in the background, while the runtime and the connection last.
     pub async fn close(&self) {
+        let Some(&services) = self.inner.pool_services.get() else { return };
         let close = |(id, _)| {
             let client = self.clone();
-            async move { client.close_session(id).await }
+            async move { client.close_session(services, id).await }
         };
         JoinSet::from_iter(self.inner.sessions.take_idle().into_iter().map(close)).join_all().await;
     }
@@ -51,9 +41,9 @@ impl Client {
         let timeout = self.timeout();
         let until = Instant::from_std(timeout.end);
         loop {
-            let mut session = self.pooled_session(until).await?;
+            let mut session = self.pooled_session(C::SERVICES, until).await?;
             let mut round = Round::single(timeout);
-            let result = command.replicate(self, Some(&Position::first_of(&session)), &mut round).await;
+            let result = self.replicate(command, Some(&Position::first_of(&session)), &mut round).await;
             if result.is_ok() {
                 session.renew();
                 return result;
@@ -68,19 +58,31 @@ impl Client {
         }
     }
 
-    pub(super) async fn pooled_session(&self, until: Instant) -> Result<PooledSession, ClientError> {
+    pub(super) async fn pooled_session(
+        &self,
+        services: Services,
+        until: Instant,
+    ) -> Result<PooledSession, ClientError> {
         let turn = self.inner.sessions.turn(|| time_left(until)).await;
         match turn.ok_or_else(|| self.inner.leader.deadline_error())?.try_take() {
             Ok(idle) => Ok(idle),
             // Boxed, since the rare way would make the future of every call large.
-            Err(turn) => Box::pin(self.open_pooled_session(turn, until)).await,
+            Err(turn) => Box::pin(self.open_pooled_session(services, turn, until)).await,
         }
     }
 
-    async fn open_pooled_session(&self, turn: Turn, until: Instant) -> Result<PooledSession, ClientError> {
+    async fn open_pooled_session(
+        &self,
+        services: Services,
+        turn: Turn,
+        until: Instant,
+    ) -> Result<PooledSession, ClientError> {
         let open = || {
             let client = self.clone();
-            async move { client.open_session_id(until, Purpose::OpenForPool).await }
+            async move {
+                let opened = client.open_session_id(services, until, Purpose::OpenForPool).await;
+                opened.inspect(|_| _ = client.inner.pool_services.set(services))
+            }
         };
         let mut overload = None;
         let pause_after = |error: &ClientError| {
@@ -105,7 +107,9 @@ impl Client {
 /// attempt on the connection that is open, and a session that it misses expires.
 impl Drop for Inner {
     fn drop(&mut self) {
-        let (Ok(runtime), Some(link)) = (Handle::try_current(), self.leader.take_link()) else {
+        let (Ok(runtime), Some(link), Some(&services)) =
+            (Handle::try_current(), self.leader.take_link(), self.pool_services.get())
+        else {
             return;
         };
         let mut idle = self.sessions.take_idle();
@@ -122,12 +126,8 @@ impl Drop for Inner {
         for (id, _) in idle {
             // Another node may lead by now.
             let close = CloseSessionRequest { session: id.index, forward: true };
-            runtime.spawn(call_either_service::<_, CloseSessionResponse>(
-                link.channel(),
-                self.session_services(),
-                "CloseSession",
-                move || request_with_founding(close, id.founding, until),
-            ));
+            let request = move || request_with_founding(close, id.founding, until);
+            runtime.spawn(call_service::<_, CloseSessionResponse>(link.channel(), services, "CloseSession", request));
         }
     }
 }

@@ -1,12 +1,10 @@
-//! The position of a command in a session, and what the commands of the router and of other state machines share.
+//! The position of a command in a session.
 
 use tokio::time::Instant;
 use tonic::Request;
 
 use super::numbers::SequenceNumbers;
-use crate::client::Client;
-use crate::client::error::ClientError;
-use crate::client::retry::{Single, request, time_left};
+use crate::client::retry::{request, time_left};
 use crate::grpc::founding;
 use crate::proto::InSession;
 use crate::session::pool::{PooledSession, SessionId};
@@ -34,19 +32,6 @@ impl Position<'_> {
             floor: self.numbers.map_or(self.seq, SequenceNumbers::floor),
         }
     }
-}
-
-/// A command with the calls that carry it.
-pub(in crate::client) trait Command {
-    type Response;
-
-    /// Sends the command until its outcome is known. With a `position` it is also repeated after an unknown outcome.
-    fn replicate(
-        &self,
-        client: &Client,
-        position: Option<&Position<'_>>,
-        round: &mut Single,
-    ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
 }
 
 /// A request that names the founding of the cluster which its session or index is from.

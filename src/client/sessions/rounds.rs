@@ -1,14 +1,14 @@
 //! [Batches](Batch) of any length, in sessions that the client keeps.
 
-use std::sync::atomic::Ordering;
-
 use tokio::time::Instant;
 
 use super::batch_calls::Applied;
 use super::encoded_round::EncodedRound;
 use super::position::Position;
 use crate::client::Client;
+use crate::client::attempts::Command;
 use crate::client::error::ClientError;
+use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::pause;
 use crate::session::Batch;
 use crate::session::batch::BatchError;
@@ -22,7 +22,6 @@ impl Client {
         commands: &[S::Command],
         mut batch: Batch<S::Response>,
     ) -> Result<Vec<Option<S::Response>>, BatchError<S::Response, ClientError>> {
-        self.inner.has_own_machine.store(true, Ordering::Relaxed);
         let ended = self.propose_rounds::<S>(commands, &mut batch).await;
         batch.finish(ended)
     }
@@ -40,7 +39,7 @@ impl Client {
             let encoded = EncodedRound::next::<S>(&commands[next..], most)?;
             let first = Position::first_of(match batch.session() {
                 Some(session) => session,
-                none => none.insert(self.pooled_session(until).await?),
+                none => none.insert(self.pooled_session(EncodedCommand::SERVICES, until).await?),
             });
 
             let mut round = batch.begin_round(encoded.len());

@@ -7,7 +7,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::calls::Purpose;
+use super::calls::{Purpose, Services};
 use super::numbers::{Reservation, SequenceNumbers};
 use super::position::Position;
 use crate::client::Client;
@@ -33,6 +33,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct Session {
     pub(in crate::client) client: Client,
+    services: Services,
     id: SessionId,
     numbers: Arc<SequenceNumbers>,
     _keeper: Option<KeepAliveTask>,
@@ -54,19 +55,24 @@ impl Client {
     /// # Errors
     /// As [`propose`](Self::propose). An unused session may be left behind; it expires.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
-        let id = self.open_session_id(self.until(), Purpose::Other).await?;
+        // Only this call does not know which commands will follow.
+        self.open_session_at(&["Router", "MachineCommands"]).await
+    }
+
+    pub(in crate::client) async fn open_session_at(&self, services: Services) -> Result<Session, ClientError> {
+        let id = self.open_session_id(services, self.until(), Purpose::Other).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
         self.inner.in_use.declare_budget("numbers of sessions' commands", &numbers, open);
         let keep_alive = self.inner.keep_sessions.map(|every| {
-            let task = self.clone().keep_alive(id, every, Arc::clone(&numbers));
+            let task = self.clone().keep_alive(services, id, every, Arc::clone(&numbers));
             KeepAliveTask(tokio::spawn(task).abort_handle())
         });
-        Ok(Session { client: self.clone(), id, numbers, _keeper: keep_alive })
+        Ok(Session { client: self.clone(), services, id, numbers, _keeper: keep_alive })
     }
 
     /// Sends a keep-alive when the session had no command for `every`, until the session is over.
-    async fn keep_alive(self, id: SessionId, every: Duration, numbers: Arc<SequenceNumbers>) {
+    async fn keep_alive(self, services: Services, id: SessionId, every: Duration, numbers: Arc<SequenceNumbers>) {
         let session = id.index;
         let mut next = numbers.next();
         loop {
@@ -78,7 +84,14 @@ impl Client {
 
             let keep = KeepAliveRequest { session, forward: self.inner.forward };
             let kept = self
-                .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), Purpose::Other)
+                .session_call::<_, KeepAliveResponse>(
+                    services,
+                    "KeepAlive",
+                    keep,
+                    id.founding,
+                    self.until(),
+                    Purpose::Other,
+                )
                 .await;
             // The next command gets the refusal. Other errors are retried at the next check.
             if matches!(kept, Err(ClientError::Refused(status)) if status.code() != Code::Unimplemented) {
@@ -105,7 +118,7 @@ impl Session {
     /// # Errors
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
-        self.client.close_session(self.id).await
+        self.client.close_session(self.services, self.id).await
     }
 
     pub(in crate::client) async fn reserve(&self, count: u64, until: Instant) -> Result<Reservation, ClientError> {

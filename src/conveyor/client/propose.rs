@@ -5,15 +5,13 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::client::connections::leader::{Connection, ProposeStream};
-use crate::client::connections::link::NODE_TIMEOUT;
+use crate::client::attempts::{Attempts, Command};
+use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
 use crate::client::failures::final_result;
-use crate::client::hedge::OpenAttempts;
-use crate::client::retry::{Attempt, Attempted, GRACE, Single, retry};
-use crate::client::sessions::position::{Command, Position};
+use crate::client::retry::{Attempt, Attempted, GRACE};
+use crate::client::sessions::calls::Services;
 use crate::client::streams::call_stream::StreamOutcome;
-use crate::client::streams::items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
@@ -23,19 +21,59 @@ use crate::types::Incarnation;
 impl Command for RouterCommand {
     type Response = ProposeResponse;
 
-    // Every command in flight keeps this future, so futures that are rarely needed are boxed.
-    async fn replicate(
-        &self,
-        client: &Client,
-        position: Option<&Position<'_>>,
-        round: &mut Single,
-    ) -> Result<ProposeResponse, ClientError> {
-        let _room = client.room_for_one(round).await?;
-        let open_attempts = OpenAttempts::default();
-        let attempt = |_, until| client.stream_attempt(self, position, &open_attempts, until);
-        let response = retry(round, position.is_some(), attempt).await;
-        response.ok_or_else(|| ClientError::of(round.failure(0)))
+    const SERVICES: Services = &["Router"];
+
+    async fn attempt(&self, attempts: &Attempts<'_>) -> Attempted<ProposeResponse> {
+        let client = attempts.client;
+        let leader = &client.inner.leader;
+        let (connection, stream) = client.stream(attempts.until).await?;
+        if let Some(position) = attempts.position {
+            if let (Some(own), Some(theirs)) = (position.session.founding, stream.founding())
+                && own != theirs
+            {
+                return Box::pin(client.leave_other_cluster(&connection, theirs)).await;
+            }
+            if attempts.open.block_hedge_at(&connection) {
+                return Ok(Box::pin(leader.skip_attempt(&connection)).await);
+            }
+        }
+
+        let written = connection.link.bytes_written();
+        let sent = {
+            let now = Instant::now();
+            if now >= attempts.until {
+                return Err(leader.deadline_error());
+            }
+            let (fields, overdue) = attempts.item(now);
+            stream.send(|item| fields.write_router(item, self), overdue, attempts.until + GRACE)
+        };
+
+        let evaluating = match sent.outcome().await {
+            StreamOutcome::Answered(Some(Outcome::Response(response))) => {
+                leader.served();
+                client.inner.foundings.note(stream.founding(), response.index);
+                return Ok(Attempt::Answered(response));
+            }
+            outcome => Box::pin(after_stream(attempts, outcome, stream.founding(), connection, written)),
+        };
+        evaluating.await
     }
+}
+
+/// `written` is the link's count of bytes before the attempt.
+async fn after_stream(
+    attempts: &Attempts<'_>,
+    outcome: StreamOutcome<Option<Outcome>>,
+    founding: Option<Incarnation>,
+    to: Arc<Connection>,
+    written: u64,
+) -> Attempted<ProposeResponse> {
+    let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
+    let attempt = attempts.client.clone().evaluate(outcome, founding, Arc::clone(&to), attempts.until);
+    if !is_overdue {
+        return attempt.await;
+    }
+    attempts.client.inner.leader.await_overdue(&to, &attempts.open, written, Box::pin(attempt)).await
 }
 
 impl Client {
@@ -46,59 +84,7 @@ impl Client {
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
-        command.replicate(self, None, &mut self.single()).await
-    }
-
-    /// Sends a command once.
-    async fn stream_attempt(
-        &self,
-        command: &RouterCommand,
-        position: Option<&Position<'_>>,
-        open_attempts: &OpenAttempts,
-        until: Instant,
-    ) -> Attempted<ProposeResponse> {
-        let leader = &self.inner.leader;
-        let (connection, stream) = self.stream(until).await?;
-        if let Some(position) = position {
-            if let Some(founding) = other_founding(&stream, position) {
-                return Box::pin(self.leave_other_cluster(&connection, founding)).await;
-            }
-            if open_attempts.block_hedge_at(&connection) {
-                return Ok(Box::pin(leader.skip_attempt(&connection)).await);
-            }
-        }
-
-        let written = connection.link.bytes_written();
-        let sent = {
-            let now = Instant::now();
-            if now >= until {
-                return Err(leader.deadline_error());
-            }
-            let fields = CommandFields {
-                session: position.map(Position::fields),
-                timeout_ms: timeout_ms(now, until),
-                forward: self.inner.forward,
-            };
-            let overdue = position.map(|_| now + NODE_TIMEOUT);
-            stream.send(|item| fields.write_router(item, command), overdue, until + GRACE)
-        };
-
-        let evaluating = match sent.outcome().await {
-            StreamOutcome::Answered(Some(Outcome::Response(response))) => {
-                leader.served();
-                self.inner.foundings.note(stream.founding(), response.index);
-                return Ok(Attempt::Answered(response));
-            }
-            outcome => Box::pin(self.after_stream_attempt(
-                outcome,
-                stream.founding(),
-                connection,
-                open_attempts,
-                written,
-                until,
-            )),
-        };
-        evaluating.await
+        self.replicate(&command, None, &mut self.single()).await
     }
 
     /// Takes the place of an attempt on a stream that does not belong to the session's cluster.
@@ -114,22 +100,6 @@ impl Client {
             return Ok(Attempt::elsewhere(why));
         }
         Err(ClientError::SessionOver { why: SessionRefusal::Expired.to_string(), certainty: Certainty::NotApplied })
-    }
-
-    async fn after_stream_attempt(
-        &self,
-        outcome: StreamOutcome<Option<Outcome>>,
-        founding: Option<Incarnation>,
-        to: Arc<Connection>,
-        open_attempts: &OpenAttempts,
-        written: u64,
-        until: Instant,
-    ) -> Attempted<ProposeResponse> {
-        if !matches!(outcome, StreamOutcome::Overdue(_)) {
-            return self.clone().evaluate(outcome, founding, to, until).await;
-        }
-        let attempt = Box::pin(self.clone().evaluate(outcome, founding, Arc::clone(&to), until));
-        self.inner.leader.await_overdue(&to, open_attempts, written, attempt).await
     }
 
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.
@@ -163,12 +133,6 @@ impl Client {
         self.inner.foundings.note(founding, response.index);
         Ok(Attempt::Answered(response))
     }
-}
-
-/// The founding of the stream, if it is known to differ from that of the session.
-fn other_founding(stream: &ProposeStream, position: &Position<'_>) -> Option<Incarnation> {
-    let own = position.session.founding?;
-    stream.founding().filter(|theirs| *theirs != own)
 }
 
 #[cfg(test)]
