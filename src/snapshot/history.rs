@@ -11,10 +11,11 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::SnapshotOptions;
 use super::folder::{SnapshotFolder, last_of, name_of};
+use super::{FileError, SnapshotOptions};
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{DirReader, DiskRoom, HISTORY_DIR, History, Lineage, OpenError, is_segment};
 
@@ -27,6 +28,8 @@ const MAX_STATES: usize = 16;
 /// A full history with more states than this gives its snapshots at most its size divided by `SNAPSHOT_DIVISOR`.
 const FEW_STATES: usize = 4;
 const SNAPSHOT_DIVISOR: u64 = 8;
+/// The failed readings in a row that a history outlasts beyond its limit. There is at least one each second.
+const READINGS: u32 = 10;
 
 /// A state from which the log can be replayed: a snapshot, or the empty state before entry 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +48,8 @@ pub(crate) struct Past {
     lineage: Lineage,
     /// All segments and snapshots in the folder, with their sizes.
     sizes: BTreeMap<String, u64>,
+    /// Why `bases` may lack a snapshot that is of use.
+    trouble: Option<String>,
 }
 
 impl Past {
@@ -57,20 +62,28 @@ impl Past {
 
         // The header of a new log's first segment is written only with its first entry.
         let first = lineage.segments.first().map_or(0, |segment| segment.after);
-        let bases_in = |files| {
+        let mut trouble = None;
+        let mut bases_in = |files, is_live: bool| {
             let folder = SnapshotFolder::new(files);
-            let oldest_first = folder.list().unwrap_or_default().into_iter().rev();
-            let heads = oldest_first.filter_map(|last| Some(folder.open(last).ok()?.head));
+            let listed = folder.list().inspect_err(|why| trouble = Some(why.to_string())).unwrap_or_default();
+            let heads = listed.into_iter().rev().filter_map(|last| {
+                let opened = folder.open(last).inspect_err(|why| {
+                    if is_live || matches!(why, FileError::Io(_)) {
+                        trouble = Some(format!("{}: {why}", name_of(last)));
+                    }
+                });
+                Some(opened.ok()?.head)
+            });
             let own = heads.filter(|head| (head.cluster, head.genesis) == lineage.owner && head.last.index >= first);
             Vec::from_iter(own.map(|head| Base { last: head.last, time_us: head.time_us, bytes: 0 }))
         };
 
-        let mut bases = bases_in(&log);
+        let mut bases = bases_in(&log, true);
         let oldest_live = bases.first().map_or(0, |base| base.last.index);
-        let older = bases_in(&history).into_iter().filter(|base| base.last.index < oldest_live);
+        let older = bases_in(&history, false).into_iter().filter(|base| base.last.index < oldest_live);
         let older = older.filter_map(|base| Some(Base { bytes: *sizes.get(&name_of(base.last))?, ..base }));
         bases.splice(..0, (first == 0).then(Base::default).into_iter().chain(older));
-        Ok(Self { bases, lineage, sizes })
+        Ok(Self { bases, lineage, sizes, trouble })
     }
 
     /// The files in the folder that a replay from any of these `bases` reads.
@@ -134,6 +147,8 @@ pub(crate) struct HistoryFolder {
     /// The bytes that it holds, or `None` if files have moved since they were counted. It is locked while files move or
     /// are counted.
     held: Mutex<Option<u64>>,
+    /// The readings that have failed beyond its limit, since the last one that has succeeded.
+    failures: AtomicU32,
     /// It has its own lock, since the driver must not wait for the disk.
     reach: Mutex<Option<(LogIndex, Micros)>>,
 }
@@ -145,7 +160,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl HistoryFolder {
     /// With a `max_bytes` of 0, it only removes what an earlier process has kept.
     pub(crate) fn new(dir: &Path, max_bytes: u64) -> Self {
-        Self { dir: dir.to_owned(), max_bytes, held: Mutex::default(), reach: Mutex::default() }
+        Self { dir: dir.to_owned(), max_bytes, held: Mutex::default(), failures: 0.into(), reach: Mutex::default() }
     }
 
     fn create(&self) -> io::Result<()> {
@@ -172,6 +187,10 @@ impl HistoryFolder {
     fn choose(&self, limit: u64) -> Result<(Past, Vec<Base>), Box<dyn std::error::Error>> {
         self.create()?;
         let past = Past::read(&self.dir)?;
+        if let Some(why) = past.trouble {
+            return Err(why.into());
+        }
+        self.failures.store(0, Relaxed);
         let bases = past.within(limit);
         Ok((past, bases))
     }
@@ -198,8 +217,11 @@ impl History for HistoryFolder {
         let bytes = files.values().sum();
         let limit = self.limit(bytes, room, keep_free);
         let chosen = (self.max_bytes > 0).then(|| self.choose(limit)).transpose();
-        // A history that cannot be read goes as a whole, but not before its limit, since the error may pass.
-        if let (Err(why), true) = (&chosen, bytes <= limit) {
+        // A history that cannot be read goes as a whole, but only if the error lasts beyond its limit. A full one
+        // exceeds that with each new file.
+        if let Err(why) = &chosen
+            && (bytes <= limit || self.failures.fetch_add(1, Relaxed) < READINGS)
+        {
             tracing::warn!(%why, "the history cannot be read");
             *held = Some(bytes);
             return Vec::new();

@@ -13,7 +13,7 @@ const ENTRIES: u64 = 16_384;
 fn reaches(snapshot_bytes: u64) -> (Vec<u64>, usize) {
     let limit = SnapshotOptions::default().history_bytes;
     let lineage = Lineage { owner: Default::default(), segments: Vec::new(), written: Vec::new() };
-    let mut past = Past { bases: Vec::new(), lineage, sizes: BTreeMap::new() };
+    let mut past = Past { bases: Vec::new(), lineage, sizes: BTreeMap::new(), trouble: None };
     let mut reaches = Vec::new();
     let mut most = 0;
 
@@ -51,7 +51,7 @@ fn snapshots_are_thinned_so_that_the_log_gets_most_of_the_space() {
 fn many_small_snapshots_are_thinned_but_the_oldest_stays() {
     let lineage = Lineage { owner: Default::default(), segments: Vec::new(), written: Vec::new() };
     let bases = (1..=100).map(|index| Base { last: LogId::new(1, index), time_us: 0, bytes: u64::from(index < 100) });
-    let past = Past { bases: bases.collect(), lineage, sizes: BTreeMap::new() };
+    let past = Past { bases: bases.collect(), lineage, sizes: BTreeMap::new(), trouble: None };
 
     let kept = Vec::from_iter(past.within(MIB).iter().map(|base| base.last.index));
     assert_eq!((kept.len(), kept[0], kept[MAX_STATES - 1]), (MAX_STATES, 1, 100));
@@ -65,7 +65,7 @@ fn a_few_large_entries_keep_their_snapshots_beside_many_small_ones() {
     let lineage = Lineage { owner: Default::default(), segments, written: Vec::new() };
     let indexes = (1..=4).chain((1..=MAX_STATES as u64).map(|nth| nth * 1000));
     let bases = indexes.map(|index| Base { last: LogId::new(1, index), time_us: 0, bytes: 1 });
-    let past = Past { bases: bases.collect(), lineage, sizes: BTreeMap::new() };
+    let past = Past { bases: bases.collect(), lineage, sizes: BTreeMap::new(), trouble: None };
 
     let kept = Vec::from_iter(past.within(MIB).iter().map(|base| base.last.index));
     assert_eq!(kept[..4], [1, 2, 3, 4]);
@@ -90,7 +90,7 @@ fn the_limit_follows_the_volume_and_its_free_space() {
 }
 
 #[test]
-fn a_history_that_cannot_be_read_goes_only_once_it_exceeds_its_limit() {
+fn a_history_that_cannot_be_read_goes_only_once_that_has_lasted_beyond_its_limit() {
     // Without a log beside it, each reading fails.
     let dir = tempfile::tempdir().expect("a folder");
     let history = HistoryFolder::new(dir.path(), 150);
@@ -98,7 +98,7 @@ fn a_history_that_cannot_be_read_goes_only_once_it_exceeds_its_limit() {
         let name = name_of(LogId::new(1, index));
         fs::write(dir.path().join(&name), [0; 100]).expect("written");
         assert!(history.take(&name));
-        history.surplus(None, 0).len()
+        (0..=READINGS).position(|_| history.surplus(None, 0).len() == 2)
     });
-    assert_eq!(surplus, [0, 2]);
+    assert_eq!(surplus, [None, Some(READINGS as usize)]);
 }
