@@ -44,7 +44,7 @@ use super::start::restore::restore_snapshot;
 use super::start::restore_error::ReplicaRestoreError;
 use super::untyped::machine::DynMachine;
 use super::untyped::replica::DynReplica;
-use crate::core::{Configuration, MemberInfo, READ_LEVEL, Versions};
+use crate::core::{Configuration, MemberInfo, READ_LEVEL, Unsupported, Versions};
 use crate::snapshot::{ChooseError, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Entry, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
@@ -167,7 +167,7 @@ impl<S: StateMachine> Survivor<S> {
             return Err(RecoverError::State(why.to_owned()));
         }
         let make = || Ok(Box::new(ReplicaState::new(machine)));
-        let (directory, state) = SurvivingDirectory::read(dir, until.map(LogPoint::Index), make)?;
+        let (directory, state) = SurvivingDirectory::read(dir, until.map(LogPoint::Index), "", make)?;
         Ok(Self { state, directory })
     }
 
@@ -184,10 +184,12 @@ impl<S: StateMachine> Survivor<S> {
 
 impl SurvivingDirectory {
     /// As [`Survivor::read`], also for a state machine on disk. `make` is called under the directory's lock, and then
-    /// returns a copy of the replica's store, since the rest of the log is applied to it.
+    /// returns a copy of the replica's store, since the rest of the log is applied to it. `hint` is added to the errors
+    /// that the directory of another state machine would cause.
     pub(crate) fn read<R: DynReplica + ?Sized>(
         dir: &Path,
         until: Option<LogPoint>,
+        hint: &str,
         make: impl FnOnce() -> io::Result<Box<R>>,
     ) -> Result<(Self, Box<R>), RecoverError> {
         let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
@@ -217,6 +219,10 @@ impl SurvivingDirectory {
             ReplicaRestoreError::Snapshots(ChooseError::NoneUsable { troubles, .. }) if chosen.is_some() => {
                 unusable_history(troubles.last().map_or("", String::as_str))
             }
+            ReplicaRestoreError::Snapshots(ChooseError::NotUnderstood { .. })
+            | ReplicaRestoreError::PartlyRestored { .. }
+            | ReplicaRestoreError::Ignored { .. } => RecoverError::State(format!("{why}{hint}")),
+            ReplicaRestoreError::Level(why) => unsupported(&why, hint),
             why => RecoverError::State(why.to_string()),
         })?;
 
@@ -237,13 +243,13 @@ impl SurvivingDirectory {
         let in_force = configuration_at(log, &head, until)?.filter(|_| (range.0..=end).contains(&until));
         let versions = in_force.ok_or(RecoverError::OutOfRange { index: until, range })?.1.versions();
         let supported = state.machine.info().check_versions(versions, READ_LEVEL);
-        supported.map_err(|why| RecoverError::State(why.to_string()))?;
+        supported.map_err(|why| unsupported(&why, hint))?;
 
         let mut plan = plan(dir, &live.verified, (index, newest.members().cloned().collect()));
         let mut at = (head.last, head.time_us);
         if goes_on {
             let replayed = replay(log, &mut *replica, &newest.skipped, &mut at, until);
-            plan.undone_commands = replayed.map_err(|why| replay_failure(&why, at.0.index, range.0))?;
+            plan.undone_commands = replayed.map_err(|why| replay_failure(&why, at.0.index, range.0, hint))?;
         }
 
         plan.snapshot = stored.map(|stored| stored.last);
@@ -327,14 +333,20 @@ fn replay<F: Files>(
 }
 
 /// `applied` is the last entry that was applied, and `first` the first whose state the directory can give.
-fn replay_failure(why: &VisitError<ApplyError>, applied: LogIndex, first: LogIndex) -> RecoverError {
+fn replay_failure(why: &VisitError<ApplyError>, applied: LogIndex, first: LogIndex, hint: &str) -> RecoverError {
     RecoverError::State(match why {
         VisitError::Visitor(_) if applied >= first => format!(
             "{why}. Use a program that can apply it, or undo it and all later entries with `--until` or \
-             `Survivor::read_until`, for which this directory has entries {first}..={applied}"
+             `Survivor::read_until`, for which this directory has entries {first}..={applied}{hint}"
         ),
+        VisitError::Visitor(_) => format!("{why}{hint}"),
         _ => why.to_string(),
     })
+}
+
+fn unsupported(why: &Unsupported, hint: &str) -> RecoverError {
+    let hint = if matches!(why, Unsupported::Newer(..) | Unsupported::Older(..)) { hint } else { "" };
+    RecoverError::State(format!("{why}{hint}"))
 }
 
 fn apply(

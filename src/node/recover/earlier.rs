@@ -88,10 +88,10 @@ pub(super) fn last_index_by(
     time_us: Micros,
     range: (LogIndex, LogIndex),
 ) -> Result<LogIndex, RecoverError> {
-    let mut last = head.last.index;
+    let (mut last, mut last_us) = (head.last.index, head.time_us);
     let read = log.entries_after(last, |entry| {
         if entry.time_us <= time_us && entry.id.index <= range.1 {
-            last = entry.id.index;
+            (last, last_us) = (entry.id.index, entry.time_us);
         }
         Ok::<_, Infallible>(())
     });
@@ -99,6 +99,10 @@ pub(super) fn last_index_by(
 
     if head.time_us > time_us || last == 0 {
         return Err(RecoverError::TooEarly { range });
+    }
+    // The log may lack entries from before that time, and nothing would be undone.
+    if last == range.1 && last_us < time_us {
+        return Err(RecoverError::TooLate { last });
     }
     Ok(last)
 }

@@ -53,6 +53,15 @@ pub enum RecoverError {
         /// The first and the last entry whose state the directory can give.
         range: (LogIndex, LogIndex),
     },
+    /// The directory's log ends before the wanted time.
+    #[error(
+        "this directory's log ends before that time, with entry {last}, so nothing would be undone. Check the time and \
+         its offset, use the directory of a member that has later entries, or leave out --until"
+    )]
+    TooLate {
+        /// The last entry whose state the directory can give.
+        last: LogIndex,
+    },
     /// The state cannot be rebuilt.
     #[error("{0}")]
     State(String),

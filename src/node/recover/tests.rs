@@ -8,17 +8,18 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::new_cluster::start_above;
-use super::{NewCluster, RecoverError, SavedState, Survivor, seed};
+use super::{LogPoint, NewCluster, RecoverError, SavedState, SurvivingDirectory, Survivor, seed};
 use crate::core::{Configuration, MemberInfo};
+use crate::node::apply::replica_state::ReplicaState;
 use crate::node::proposal::envelope;
 use crate::node::{InSession, ProposeOptions};
 use crate::pki::certs::{self, GeneratedCerts};
-use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
+use crate::snapshot::{HistoryFolder, SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{
-    Append, DirReader, EventSink, Files, HISTORY_DIR, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent,
-    NewEntry, Write, verify,
+    Append, DirReader, EventSink, Files, HISTORY_DIR, History, LogIdentity, LogOptions, LogStorage, MappedDir,
+    MediumEvent, NewEntry, Write, verify,
 };
 use crate::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StateMachine};
 
@@ -494,6 +495,52 @@ fn a_recovery_below_level_5_keeps_a_some_of_a_nil() {
     let again = read(&new);
     assert_eq!(again.directory.versions.level, 3);
     assert_eq!(again.machine().view().previous, Some(serde_json::Value::Null));
+}
+
+/// The last entry that a recovery keeps, with the hint "HINT".
+fn kept_until(dir: &Path, until: Option<LogPoint>) -> Result<LogIndex, RecoverError> {
+    let make = || Ok(Box::new(ReplicaState::new(RouterStateMachine::new())));
+    SurvivingDirectory::read(dir, until, "HINT", make).map(|(directory, _)| directory.plan.last.index)
+}
+
+#[test]
+fn a_time_after_the_log_is_refused() {
+    let dir = tempfile::tempdir().expect("a folder");
+    by_hand(dir.path(), &poisoned()[..2], None);
+    let by = |time_us| kept_until(dir.path(), Some(LogPoint::Time(time_us)));
+    assert_matches!(
+        [4, 5, 6].map(by),
+        [Err(RecoverError::TooEarly { .. }), Ok(2), Err(RecoverError::TooLate { last: 2 })]
+    );
+}
+
+#[test]
+fn only_what_the_state_machine_refuses_suggests_another_program() {
+    let no_members = vec![entry(EntryKind::Configuration, vec![0xff; 3])];
+    for (entries, has_hint) in [(poisoned(), true), (no_members, false)] {
+        let dir = tempfile::tempdir().expect("a folder");
+        by_hand(dir.path(), &entries, None);
+        let refused = kept_until(dir.path(), None);
+        assert_matches!(refused, Err(RecoverError::State(why)) if why.ends_with("HINT") == has_hint);
+    }
+}
+
+#[test]
+fn a_full_history_loses_nothing_while_a_snapshot_cannot_be_read() {
+    let dir = tempfile::tempdir().expect("a folder");
+    by_hand(dir.path(), &poisoned(), Some(LogId::new(1, 2)));
+    let [live, older, aside] = ["snap-0000000000000002-000000000001", "snap-0000000000000001-000000000001", "aside"]
+        .map(|name| dir.path().join(name));
+    let history = HistoryFolder::new(dir.path(), 1);
+    fs::write(&older, [0; 100]).expect("written");
+    assert!(history.take(older.file_name().and_then(|name| name.to_str()).expect("a name")));
+
+    fs::rename(&live, &aside).expect("moved");
+    std::os::unix::fs::symlink("nowhere", &live).expect("a link");
+    assert!(history.surplus(None, 0).is_empty());
+
+    fs::rename(&aside, &live).expect("moved");
+    assert_eq!(history.surplus(None, 0).len(), 1, "it is beyond its limit");
 }
 
 #[test]

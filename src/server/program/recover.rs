@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::backup::{print_needed_settings, print_next_steps};
 use super::first_member::Flags;
 use super::output::{self, FormatArgs, count, say};
-use crate::node::recover::{LogPoint, NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
+use crate::node::recover::{LogPoint, NewCluster, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
 use crate::server::failure::Failure;
 use crate::server::host::{Application, Host};
@@ -84,15 +84,14 @@ pub(crate) struct RecoverArgs {
 
 pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
-    let read = SurvivingDirectory::read(&args.dir, args.until, copy);
-    let (survivor, mut replica) = read.map_err(|error| match (error, &host.application) {
-        // A directory does not name its state machine, so another one shows only as an unreadable state.
-        (RecoverError::State(why), Some(Application { name, .. })) => Failure::new(format!(
-            "{why}. This program recovers only {name}: if the directory belongs to a service with a state machine of \
-             its own, run `recover` with that service's program"
-        )),
-        (error, _) => error.into(),
-    })?;
+    // A directory does not name its state machine, so another one shows only as an unreadable state.
+    let hint = host.application.as_ref().map_or_else(String::new, |Application { name, .. }| {
+        format!(
+            ". This program recovers only {name}: if the directory belongs to a service with a state machine of its \
+             own, run `recover` with that service's program"
+        )
+    });
+    let (survivor, mut replica) = SurvivingDirectory::read(&args.dir, args.until, &hint, copy)?;
     let target = target(host, &args, &survivor.plan).await?;
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
