@@ -212,8 +212,7 @@ impl Client {
     pub fn new(options: ClientOptions) -> Result<Self, ConnectError> {
         let identity = options.identity.as_ref();
         if options.endpoints.is_empty() {
-            let endpoint = String::new();
-            return Err(ConnectError::Endpoint { endpoint });
+            return Err(ConnectError::Endpoint { endpoint: String::new() });
         }
         for endpoint in &options.endpoints {
             check(endpoint, identity)?;

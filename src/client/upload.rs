@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::ClientError;
+use super::error::{ClientError, NO_ANSWER};
 use crate::grpc::details::made_uncertain;
 use crate::grpc::{certainty, detail};
 use crate::proto::backup_client::BackupClient;
@@ -180,12 +180,8 @@ impl Uploading {
     /// The node's state of the upload.
     async fn known(&mut self) -> Result<GetUploadResponse, Status> {
         let snapshot_id = self.source.id.clone();
-        let asked = self.backup.get_upload(GetUploadRequest { snapshot_id });
-        match tokio::time::timeout(ASKING, asked).await {
-            Ok(Ok(known)) => Ok(known.into_inner()),
-            Ok(Err(status)) => Err(status),
-            Err(_) => Err(Status::unavailable("the node does not answer")),
-        }
+        let asked = tokio::time::timeout(ASKING, self.backup.get_upload(GetUploadRequest { snapshot_id })).await;
+        Ok(asked.map_err(|_| Status::unavailable(NO_ANSWER))??.into_inner())
     }
 
     /// Sends the rest of the file. The outer error is about the file, the inner one about the node.

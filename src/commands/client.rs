@@ -23,7 +23,6 @@ use crate::proto::{
 use crate::server::failure::{Exit, Failure};
 use crate::server::units::Unit;
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long each step may take that looks for the cause of a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,15 +80,11 @@ pub(crate) struct ClientArgs {
 /// Endpoints and credentials.
 #[derive(Clone)]
 pub(crate) struct Client {
-    endpoints: Vec<String>,
-    identity: Option<EdgeIdentity>,
-    timeout: Duration,
+    pub(crate) options: ClientOptions,
     /// Whether `--timeout` was given. It then also limits what may take long.
     pub(crate) has_own_timeout: bool,
     /// Finds and follows the leader.
     pub(crate) cluster: crate::client::Client,
-    /// Whether followers forward commands, so that the leader's address is not needed.
-    pub(crate) forward: bool,
     pub(crate) json: bool,
 }
 
@@ -98,18 +93,6 @@ pub(crate) struct Reached {
     pub(crate) endpoint: String,
     pub(crate) channel: Channel,
     pub(crate) view: MembershipResponse,
-}
-
-fn cluster_client(
-    endpoints: &[String],
-    identity: Option<EdgeIdentity>,
-    timeout: Duration,
-    forward: bool,
-) -> Result<crate::client::Client, Failure> {
-    let mut options = ClientOptions::new(endpoints, identity);
-    options.deadline = timeout;
-    options.forward = forward;
-    Ok(crate::client::Client::new(options)?)
 }
 
 impl Client {
@@ -143,46 +126,32 @@ impl Client {
         };
         let identity = settings.identity(files)?;
 
-        let timeout = args.timeout.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
-        let client = Self::of(settings.endpoints, identity, timeout, forward, args.format.json())?;
+        let options = ClientOptions::new(settings.endpoints, identity);
+        let deadline = args.timeout.map_or(options.deadline, Duration::from_secs);
+        let client = Self::of(ClientOptions { deadline, forward, ..options }, args.format.json())?;
         Ok(Self { has_own_timeout: args.timeout.is_some(), ..client })
     }
 
-    pub(crate) fn of(
-        endpoints: Vec<String>,
-        identity: Option<EdgeIdentity>,
-        timeout: Duration,
-        forward: bool,
-        json: bool,
-    ) -> Result<Self, Failure> {
-        Ok(Self {
-            cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
-            endpoints,
-            identity,
-            timeout,
-            has_own_timeout: false,
-            forward,
-            json,
-        })
+    pub(crate) fn of(options: ClientOptions, json: bool) -> Result<Self, Failure> {
+        Ok(Self { cluster: crate::client::Client::new(options.clone())?, options, has_own_timeout: false, json })
     }
 
     /// Closes the connections of `cluster`, which opens new ones if it is used again.
     pub(crate) fn disconnect(&mut self) -> Result<(), Failure> {
-        self.cluster = cluster_client(&self.endpoints, self.identity.clone(), self.timeout, self.forward)?;
+        self.cluster = crate::client::Client::new(self.options.clone())?;
         Ok(())
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {
-        &self.endpoints
+        &self.options.endpoints
     }
 
     pub(crate) async fn channel(&self, endpoint: &str) -> Result<Channel, Failure> {
-        self.channel_as(endpoint, self.identity.as_ref()).await
+        self.channel_as(endpoint, self.options.identity.as_ref()).await
     }
 
     pub(crate) async fn channel_as(&self, endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<Channel, Failure> {
-        let connecting = connect(endpoint, identity);
-        let connected = timeout(self.timeout, connecting).await.map_err(|_| {
+        let connected = timeout(self.timeout(), connect(endpoint, identity)).await.map_err(|_| {
             let why = format!("cannot reach {endpoint}: it does not answer in time");
             Failure::new(why).with(Exit::Unavailable)
         })?;
@@ -210,13 +179,13 @@ impl Client {
 
     /// A connection to the first endpoint that answers.
     pub(crate) async fn any(&self) -> Result<Channel, Failure> {
-        fail_over(&self.endpoints, |_| true, async |endpoint| self.channel(endpoint).await).await
+        fail_over(self.endpoints(), |_| true, async |endpoint| self.channel(endpoint).await).await
     }
 
     /// Makes a call that is safe to repeat at one endpoint after the other, until a node can serve it.
     pub(crate) async fn at_any<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Failure>) -> Result<T, Failure> {
         let goes_on = |exit| matches!(exit, Exit::Unavailable | Exit::Unknown);
-        fail_over(&self.endpoints, goes_on, async |endpoint| call(self.channel(endpoint).await?).await).await
+        fail_over(self.endpoints(), goes_on, async |endpoint| call(self.channel(endpoint).await?).await).await
     }
 
     /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
@@ -229,7 +198,7 @@ impl Client {
         }
 
         if failed.exit() == Exit::Denied
-            && self.endpoints.iter().all(|endpoint| endpoint.starts_with("unix:"))
+            && self.endpoints().iter().all(|endpoint| endpoint.starts_with("unix:"))
             && let Ok(status) = self.at_any(async |node| self.status(node).await).await
             && ![0, status.node_id].contains(&status.leader_id)
         {
@@ -289,7 +258,7 @@ impl Client {
         let mut failed = Vec::new();
         let mut exit = Exit::Failed;
 
-        for endpoint in &self.endpoints {
+        for endpoint in self.endpoints() {
             let asked = async { ask(self.channel(endpoint).await?).await };
             match asked.await {
                 Ok(answer) => self.print(&answer, |answer| text(endpoint, answer))?,
@@ -331,12 +300,12 @@ impl Client {
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        self.timeout
+        self.options.deadline
     }
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(self.timeout);
+        request.set_timeout(self.timeout());
         request
     }
 }

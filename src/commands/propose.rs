@@ -345,7 +345,7 @@ impl<'a, C: Command> Run<'a, C> {
             Err(error) => error,
         };
         if matches!(error, ClientError::Deadline { .. })
-            && !self.client.forward
+            && !self.client.options.forward
             && let Some(why) = self.client.why_leader_is_out_of_reach().await
         {
             let why = format!("{why}; or use --forward, with which any node takes commands");

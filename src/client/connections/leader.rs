@@ -221,8 +221,7 @@ impl Leader {
 
     /// The error when nothing was done before the deadline.
     pub(in crate::client) fn deadline_error(&self) -> ClientError {
-        let why = lock(&self.last_error);
-        ClientError::Deadline { why: why.clone() }
+        ClientError::Deadline { why: lock(&self.last_error).clone() }
     }
 
     fn note_failure(&self, why: &str) {

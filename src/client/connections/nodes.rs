@@ -142,8 +142,7 @@ impl Nodes {
     pub(in crate::client) fn note_silent(&self, endpoint: &str) {
         self.members.note_failure();
         lock(&self.links).remove(endpoint);
-        let mut silent = lock(&self.silent);
-        silent.entry(endpoint.to_owned()).or_insert_with(Instant::now);
+        lock(&self.silent).entry(endpoint.to_owned()).or_insert_with(Instant::now);
     }
 
     /// Notes that a node which was asked later has answered a read before this one.
@@ -251,8 +250,7 @@ impl Nodes {
             Ok(_) => NO_MEMBER.to_owned(),
             Err(status) => status.message().to_owned(),
         };
-        let endpoint = endpoint.to_owned();
-        Err(ConnectError::Unreachable { endpoint, why })
+        Err(ConnectError::Unreachable { endpoint: endpoint.to_owned(), why })
     }
 
     async fn dial(self: Arc<Self>, endpoint: String) -> Result<Link, String> {

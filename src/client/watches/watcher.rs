@@ -139,15 +139,20 @@ pub struct MachineWatcher {
     needs_reset: bool,
     /// A node has given up sending a state, since the caller was too slow. Later states are read ahead.
     was_too_slow: bool,
-    /// Failures in a row.
-    failures: u32,
+    failures: Failures,
+    /// A node has served this watch before.
+    was_served: bool,
+}
+
+/// What has gone wrong since the last message.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
     errors: BTreeMap<String, String>,
     /// Number of nodes that lack changes, and the lowest index that they can continue from.
     compacted: Option<(u32, u64)>,
-    /// Refusals by nodes that do not serve this watch, since the last message.
+    /// Refusals by nodes that do not serve this watch.
     unsupported: u32,
-    /// A node has served this watch before.
-    was_served: bool,
     /// Since when every usable endpoint has been that of a removed node.
     stranded_since: Option<Instant>,
 }
@@ -192,12 +197,8 @@ impl MachineWatcher {
             founding: None,
             needs_reset: false,
             was_too_slow: false,
-            failures: 0,
-            errors: BTreeMap::new(),
-            compacted: None,
-            unsupported: 0,
+            failures: Failures::default(),
             was_served: false,
-            stranded_since: None,
         }
     }
 
@@ -237,9 +238,7 @@ impl MachineWatcher {
             }
 
             let since = *self.waits_since.get_or_insert_with(Instant::now);
-            let nodes = &self.nodes;
-            let message = stream.messages.message();
-            let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
+            let message = await_node(&self.nodes, &self.endpoint, &stream.link, since, stream.messages.message()).await;
             self.waits_since = None;
 
             match message {
@@ -271,7 +270,7 @@ impl MachineWatcher {
     /// The last error of each endpoint that has failed since the last event.
     #[doc(hidden)]
     pub fn errors(&self) -> &BTreeMap<String, String> {
-        &self.errors
+        &self.failures.errors
     }
 
     fn pop_news(&mut self) -> Option<MachineNews> {
@@ -305,7 +304,7 @@ impl MachineWatcher {
     fn start_attempt(&mut self) {
         let permit = self.client.wide_permit(WIDE_WATCHERS / 2);
         self.nodes = self.links(permit.is_some());
-        let failures = self.failures;
+        let failures = self.failures.count;
         let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count)).then(|| BACKOFF.duration(failures / count - 1));
         self.endpoint = self.nodes.nth(self.turn);
@@ -374,19 +373,18 @@ impl MachineWatcher {
     /// Handles a failed stream. Returns an error if other nodes would not help.
     fn lost(&mut self, status: &Status) -> Result<(), WatchFailure> {
         self.stream = None;
-        self.failures += 1;
-        let why = status.message().to_owned();
-        self.errors.insert(self.endpoint.clone(), why);
+        self.failures.count += 1;
+        self.failures.errors.insert(self.endpoint.clone(), status.message().to_owned());
 
-        if let Some(Compacted { oldest, .. }) = compacted(status) {
+        if status.code() == Code::OutOfRange
+            && let Some(Compacted { oldest, .. }) = detail(status)
+        {
             // This node serves the watch, even if the others are too old for it.
-            self.unsupported = 0;
-            let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
-            let count = count + 1;
-            let lowest = lowest.min(oldest);
-            self.compacted = Some((count, lowest));
-            if count >= self.nodes.count() {
-                self.compacted = None;
+            self.failures.unsupported = 0;
+            let (count, lowest) = self.failures.compacted.get_or_insert((0, oldest));
+            *count += 1;
+            *lowest = oldest.min(*lowest);
+            if let Some((_, lowest)) = self.failures.compacted.take_if(|(count, _)| *count >= self.nodes.count()) {
                 if !self.resets_if_compacted {
                     return Err(WatchFailure::Compacted { oldest: lowest });
                 }
@@ -399,20 +397,19 @@ impl MachineWatcher {
         let is_refusal = is_final(status) && !is_missing_route(status);
         if is_refusal && status.code() == Code::Unimplemented {
             // During an upgrade, only some nodes serve watches.
-            self.unsupported += 1;
-            if self.unsupported < self.nodes.count() {
+            self.failures.unsupported += 1;
+            if self.failures.unsupported < self.nodes.count() {
                 return Ok(());
             }
-            self.unsupported = 0;
+            self.failures.unsupported = 0;
         } else if self.was_served {
             // This may be the one node that serves them, and it may only be restarting.
-            self.unsupported = 0;
+            self.failures.unsupported = 0;
         }
 
         // Without the detail `Compacted`, this code means a message above the limit, which every node would send.
         if is_refusal || status.code() == Code::OutOfRange {
-            let refused = ClientError::Refused(Box::new(status.clone()));
-            return Err(WatchFailure::Refused(refused));
+            return Err(WatchFailure::Refused(ClientError::Refused(Box::new(status.clone()))));
         }
         if let Some(error) = self.nodes.not_accepted() {
             return Err(WatchFailure::Refused(error));
@@ -424,17 +421,15 @@ impl MachineWatcher {
 
     /// Fails if the client follows the members and has lost them. A node that is only down is still a member.
     fn check_not_stranded(&mut self) -> Result<(), WatchFailure> {
-        let nodes = &self.nodes;
-        let is_removed = |endpoint: &String| nodes.members.excludes(endpoint);
-        if !nodes.endpoints().iter().all(is_removed) {
-            self.stranded_since = None;
+        if !self.nodes.endpoints().iter().all(|endpoint| self.nodes.members.excludes(endpoint)) {
+            self.failures.stranded_since = None;
             return Ok(());
         }
-        let since = self.stranded_since.get_or_insert_with(Instant::now);
+        let since = self.failures.stranded_since.get_or_insert_with(Instant::now);
         if since.elapsed() < SEARCH_FOR_MEMBERS {
             return Ok(());
         }
-        self.stranded_since = None;
+        self.failures.stranded_since = None;
         let why = "the known nodes were removed, and no member answers at the endpoint that it advertises".to_owned();
         Err(WatchFailure::Refused(ClientError::Deadline { why }))
     }
@@ -452,12 +447,8 @@ impl MachineWatcher {
     }
 
     fn take(&mut self, message: MachineWatchResponse) -> Option<MachineNews> {
-        self.failures = 0;
-        self.errors.clear();
-        self.compacted = None;
-        self.unsupported = 0;
+        self.failures = Failures::default();
         self.was_served = true;
-        self.stranded_since = None;
 
         match message.event? {
             Event::State(part) => {
@@ -472,8 +463,7 @@ impl MachineWatcher {
             }
             Event::Progress(progress) => {
                 self.seen = self.seen.max(Some(progress.index));
-                let index = progress.index;
-                Some(MachineNews::Progress { index })
+                Some(MachineNews::Progress { index: progress.index })
             }
             Event::Reset(reset) => {
                 self.seen = None;
@@ -534,11 +524,4 @@ async fn await_node<T>(
         Err(_) => {}
     }
     Err(Status::unavailable(NO_ANSWER))
-}
-
-fn compacted(status: &Status) -> Option<Compacted> {
-    match status.code() {
-        Code::OutOfRange => detail(status),
-        _ => None,
-    }
 }

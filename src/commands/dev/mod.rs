@@ -27,6 +27,7 @@ use super::output::{self, FormatArgs, note, say};
 use super::program::{Machine, Program};
 use super::propose::{self, Feed, Tally};
 use super::signals::Signals;
+use crate::client::ClientOptions;
 use crate::server::failure::{Context, Failure};
 use crate::server::program::{Host, ServeArgs, serve};
 
@@ -221,9 +222,11 @@ impl Trial<'_> {
     async fn summarise(&self, nodes: &mut Nodes, leader: u64, source: Option<Source>) -> Result<Summary, Failure> {
         // A follower forwards the commands, since it would name an endpoint of the leader that may have no operators.
         let ids = std::iter::once(leader).chain(self.folder.ids().filter(|id| *id != leader));
-        let endpoints = ids.map(|id| self.folder.operator_endpoint(id)).collect::<Result<_, _>>()?;
+        let endpoints = ids.map(|id| self.folder.operator_endpoint(id)).collect::<Result<Vec<_>, _>>()?;
         let operator = self.folder.operator()?;
-        let client = Client::of(endpoints, Some(operator.clone()), CALL_TIMEOUT, true, self.args.format.json())?;
+        let options = ClientOptions::new(endpoints, Some(operator.clone()));
+        let client =
+            Client::of(ClientOptions { deadline: CALL_TIMEOUT, forward: true, ..options }, self.args.format.json())?;
 
         let feed = source.map(|source| Feed { client: &client, source, keep_going: self.args.keep_going });
         let tally = match (feed, self.program.machine) {
