@@ -217,13 +217,14 @@ impl Line {
         let timer = self.node.context().time_proposal(kind);
         let deadline = timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE));
         let trace = timer.trace();
-        let reply = Reply::Run(RunReply { sink: sink.clone(), tickets: first..first + count, timer, permit });
+        let reply = Reply::Run(RunReply { sink: sink.clone(), tickets: first..first + count, timer });
         let proposal = PendingProposal {
             count,
             proposer: self.proposer,
             forward: options.forward,
             position: Some(StreamPosition::next_run_of(&self.stream, count)),
             trace,
+            permit,
             ..PendingProposal::new(EntryKind::Command, payload, reply, deadline)
         };
         self.queue(proposal, None);

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::ops::Range;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
 use super::short_bytes::Payload;
 use super::{UNANSWERED, trace};
@@ -133,21 +133,14 @@ pub(crate) struct RunReply {
     pub(crate) sink: RunSink,
     pub(crate) tickets: Range<usize>,
     pub(crate) timer: ProposalTimer,
-    /// Held while the commands may be on their way to the leader.
-    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl RunReply {
-    /// Removes the first `front` commands, and returns the reply to them with their share of the permits.
+    /// Removes the first `front` commands, and returns the reply to them.
     pub(crate) fn split_to(&mut self, front: usize) -> Self {
-        let count = self.tickets.len();
+        let first = self.tickets.start;
         self.tickets.start += front;
-        Self {
-            sink: self.sink.clone(),
-            tickets: self.tickets.start - front..self.tickets.start,
-            timer: self.timer.untraced(),
-            permit: self.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() * front / count)),
-        }
+        Self { sink: self.sink.clone(), tickets: first..first + front, timer: self.timer.untraced() }
     }
 
     /// Sends the outcome of each command, which `next` returns in their order.
@@ -157,7 +150,6 @@ impl RunReply {
 
     pub(crate) fn send(&mut self, outcomes: RunOutcomes) {
         let first = std::mem::take(&mut self.tickets).start;
-        self.permit = None;
         // The receiver may be gone.
         let _ = self.sink.send(RunAnswer { first, timer: std::mem::take(&mut self.timer), outcomes });
     }

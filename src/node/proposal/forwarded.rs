@@ -389,7 +389,7 @@ mod tests {
         let all = forwarded();
         let (sink, mut answers) = mpsc::unbounded_channel();
         for index in [1, 3] {
-            let reply = RunReply { sink: sink.clone(), tickets: 0..2, timer: Default::default(), permit: None };
+            let reply = RunReply { sink: sink.clone(), tickets: 0..2, timer: Default::default() };
             let run = PendingProposal::new(EntryKind::Command, "".into(), Reply::Run(reply), 100);
             let ticket = all.sending(2, 0, None).expect("no limit");
             all.named(ticket, PendingProposal { count: 2, id: LogId::new(1, index), ..run });

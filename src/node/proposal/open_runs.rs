@@ -39,13 +39,14 @@ impl<P: Payload> PipelineCommand<'_, P> {
     /// Makes it a run of one.
     pub(crate) fn into_proposal(self) -> PendingProposal {
         let trace = self.timer.trace();
-        let reply = PipelineReply::new(self.ticket, Arc::clone(self.sink), self.timer, self.permit);
+        let reply = PipelineReply::new(self.ticket, Arc::clone(self.sink), self.timer);
         PendingProposal {
             proposer: self.proposer,
             forward: self.forward,
             awaits_local_apply: self.awaits_local_apply,
             position: self.stream.map(StreamPosition::next_of),
             trace,
+            permit: self.permit,
             ..PendingProposal::new(EntryKind::Command, self.payload.into(), Reply::Pipeline(reply), self.deadline)
         }
     }
@@ -54,7 +55,7 @@ impl<P: Payload> PipelineCommand<'_, P> {
     fn is_like(&self, run: &PendingProposal) -> bool {
         self.deadline.abs_diff(run.deadline) <= DEADLINE_TOLERANCE
             && (self.forward, self.awaits_local_apply) == (run.forward, run.awaits_local_apply)
-            && (self.stream.is_some(), self.permit.is_some()) == (run.position.is_some(), run.has_room())
+            && (self.stream.is_some(), self.permit.is_some()) == (run.position.is_some(), run.permit.is_some())
             && !self.timer.is_traced()
             && run.trace.is_none()
     }
@@ -108,7 +109,10 @@ impl OpenRuns {
         });
         self.payloads[nth].1.push(&command.payload);
         if let Reply::Pipeline(reply) = &mut run.reply {
-            reply.push(command.ticket, command.timer.command(), command.permit.take());
+            reply.push(command.ticket, command.timer.command());
+        }
+        if let Some((held, permit)) = run.permit.as_mut().zip(command.permit.take()) {
+            held.merge(permit);
         }
         run.count += 1;
         self.joined += 1;

@@ -14,7 +14,7 @@ use std::num::NonZero;
 use bytes::Bytes;
 use smallbox::space::S2;
 use smallbox::{SmallBox, smallbox};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::command_run::{RunOutcomes, RunReply};
 use super::ordering::StreamPosition;
@@ -53,6 +53,9 @@ pub(crate) struct PendingProposal {
     pub(crate) position: Option<StreamPosition>,
     /// The spans of a traced proposal. Boxed, since few proposals are traced and all are moved.
     pub(crate) trace: Option<Box<Trace>>,
+    /// The room that it has waited for in order to be forwarded, so that no other limit applies. It is free again
+    /// before the caller hears.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
     pub(crate) reply: Reply,
 }
 
@@ -108,6 +111,7 @@ impl PendingProposal {
             id: LogId::default(),
             position: None,
             trace: None,
+            permit: None,
             reply: reply.into(),
         }
     }
@@ -140,6 +144,7 @@ impl PendingProposal {
             count: front,
             position: self.position.as_mut().map(|position| position.split_to(front)),
             trace: None,
+            permit: self.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() * front / self.count)),
             reply,
             ..*self
         };
@@ -178,15 +183,6 @@ impl PendingProposal {
         self.position.as_ref().is_none_or(StreamPosition::may_append)
     }
 
-    /// Whether its pipeline has waited for room to forward it, so that no other limit applies.
-    pub(crate) fn has_room(&self) -> bool {
-        match &self.reply {
-            Reply::Pipeline(reply) => reply.has_permit(),
-            Reply::Run(reply) => reply.permit.is_some(),
-            _ => false,
-        }
-    }
-
     /// Answers the caller. An error holds for all commands of a run.
     pub(crate) fn answer(self, mut outcome: Outcome) {
         self.answer_each(|_| outcome.as_mut().map(Option::take).map_err(|error| error.clone()));
@@ -201,6 +197,8 @@ impl PendingProposal {
     ///
     /// After a command that may not be in the log, none of its stream enters it. That holds before the caller hears.
     pub(crate) fn answer_with(self, mut outcome_of: impl FnMut(LogId) -> Outcome, to_peer: impl FnMut(PeerAnswer)) {
+        drop(self.permit);
+
         let mut asked = 0;
         let mut appended = 0;
         let mut next = || {
@@ -248,6 +246,7 @@ impl PendingProposal {
         responses: impl Iterator<Item = R>,
         to_peer: impl FnOnce(PeerAnswer),
     ) {
+        drop(self.permit);
         if let Some(position) = &self.position {
             position.settle(true);
         }

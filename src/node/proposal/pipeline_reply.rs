@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::vec;
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
 use super::UNANSWERED;
 use crate::error::ProposeError;
@@ -82,53 +82,32 @@ pub(crate) struct PipelineReply {
     commands: VecDeque<(u64, usize)>,
     /// That of the first command.
     timer: ProposalTimer,
-    /// Held while the commands may be on their way to the leader.
-    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PipelineReply {
-    pub(crate) fn new(
-        ticket: u64,
-        sink: Arc<OutcomeSink>,
-        timer: ProposalTimer,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Self {
-        Self { sink, commands: [(ticket, timer.command())].into(), timer, permit }
-    }
-
-    pub(crate) fn has_permit(&self) -> bool {
-        self.permit.is_some()
+    pub(crate) fn new(ticket: u64, sink: Arc<OutcomeSink>, timer: ProposalTimer) -> Self {
+        Self { sink, commands: [(ticket, timer.command())].into(), timer }
     }
 
     pub(crate) fn goes_to(&self, sink: &Arc<OutcomeSink>) -> bool {
         Arc::ptr_eq(&self.sink, sink)
     }
 
-    /// Adds a command, which has a permit if the others have one.
     #[inline]
-    pub(crate) fn push(&mut self, ticket: u64, kind: usize, permit: Option<OwnedSemaphorePermit>) {
+    pub(crate) fn push(&mut self, ticket: u64, kind: usize) {
         self.commands.push_back((ticket, kind));
-        if let Some((held, permit)) = self.permit.as_mut().zip(permit) {
-            held.merge(permit);
-        }
     }
 
-    /// Removes the first `front` commands, and returns the reply to them with their share of the permits.
+    /// Removes the first `front` commands, and returns the reply to them.
     pub(crate) fn split_to(&mut self, front: usize) -> Self {
-        let count = self.commands.len();
-        Self {
-            sink: Arc::clone(&self.sink),
-            commands: self.commands.drain(..front).collect(),
-            timer: self.timer.untraced(),
-            permit: self.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() * front / count)),
-        }
+        let commands = self.commands.drain(..front).collect();
+        Self { sink: Arc::clone(&self.sink), commands, timer: self.timer.untraced() }
     }
 
     /// Sends the outcome of each command, which `next` returns in their order.
     pub(crate) fn send(&mut self, mut next: impl FnMut() -> IndexedOutcome) {
         let commands = std::mem::take(&mut self.commands);
         let outcomes: Vec<_> = commands.iter().map(|(ticket, _)| (*ticket, next())).collect();
-        self.permit = None;
 
         if let Some(metrics) = &self.sink.metrics {
             let kinds = commands.iter().map(|(_, kind)| *kind);

@@ -138,7 +138,7 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
                 let latest = node.context().clock.after(MINUTE);
                 assert!((earliest..=latest).contains(&proposal.deadline), "{nth}");
                 assert_eq!(proposal.forward, forward, "{nth}");
-                assert_eq!(proposal.has_room(), (nth, leader) == (7, Some(1)));
+                assert_eq!(proposal.permit.is_some(), (nth, leader) == (7, Some(1)));
                 proposal.answer(Err(ProposeError::Deadline));
                 assert_eq!(at_once(call), Some(Err(ProposeError::Deadline)), "{nth}");
             }
@@ -227,7 +227,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     submit(1, true).await;
     let late = take(&node).proposals;
     assert_eq!((begun.elapsed(), late.len()), (MINUTE, 2));
-    assert!(late[1].deadline <= node.context().clock.now() && !late[1].has_room());
+    assert!(late[1].deadline <= node.context().clock.now() && late[1].permit.is_none());
     assert_eq!(at_once(submit(1, false)), Some(()), "it is not forwarded");
 
     drop((held, late));

@@ -125,7 +125,7 @@ fn the_default_number_of_entries_causes_no_snapshot_within_a_second_of_the_last(
     let due_at = drivers.node(node).context.applied_index() + SnapshotOptions::default().every_entries;
     for _ in 0..4 {
         for run in std::iter::repeat_n(&runs, 100).flatten() {
-            let reply = RunReply { sink: sink.clone(), tickets: 0..run.count, timer: Default::default(), permit: None };
+            let reply = RunReply { sink: sink.clone(), tickets: 0..run.count, timer: Default::default() };
             let proposal = drivers.proposal(EntryKind::Command, run.payload.clone(), Reply::Run(reply));
             drivers.submit(node, PendingProposal { count: run.count, ..proposal });
         }

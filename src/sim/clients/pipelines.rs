@@ -88,7 +88,7 @@ impl<R: Send + 'static> Pipelines<R> {
         for run in runs.finish() {
             self.joined += run.count as u64 - 1;
             let tickets = ticket + run.first..ticket + run.first + run.count;
-            let reply = RunReply { sink: self.runs.0.clone(), tickets, timer: ProposalTimer::default(), permit: None };
+            let reply = RunReply { sink: self.runs.0.clone(), tickets, timer: ProposalTimer::default() };
             context.inbox.propose(PendingProposal {
                 count: run.count,
                 proposer: pipeline.proposer,

@@ -183,7 +183,7 @@ fn add_forward(
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
     let count = proposal.count;
     let budgets = &context.options.budgets;
-    let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
+    let limit = proposal.permit.is_none().then_some((budgets.queued, budgets.uncommitted_bytes));
     if count > 1 && limit.is_some_and(|limit| !context.forwarded.has_room(count, proposal.payload.len(), limit)) {
         for single in proposal.singles() {
             add_forward(context, labels, now, leader, Box::new(single), path, batch);

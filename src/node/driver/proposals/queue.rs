@@ -116,8 +116,7 @@ mod tests {
         let (sink, mut answers) = mpsc::unbounded_channel();
         let mut queue = Queue::new(&Budgets { queued: 10, ..Budgets::default() });
         for first in [0, 4, 8] {
-            let reply =
-                RunReply { sink: sink.clone(), tickets: first..first + 4, timer: Default::default(), permit: None };
+            let reply = RunReply { sink: sink.clone(), tickets: first..first + 4, timer: Default::default() };
             let run = PendingProposal::new(EntryKind::Command, b"\x01\0x".repeat(4).into(), Reply::Run(reply), 1);
             queue.push(PendingProposal { count: 4, ..run });
         }
