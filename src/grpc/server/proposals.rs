@@ -52,7 +52,7 @@ pub(crate) struct Proposals<T> {
 
 impl<T> Proposals<T> {
     pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
-        let (pipeline, outcomes) = UntypedPipeline::new(node, proposer);
+        let (pipeline, outcomes) = UntypedPipeline::open(node, proposer);
         Self {
             pipeline,
             outcomes,

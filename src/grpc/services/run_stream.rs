@@ -216,7 +216,7 @@ impl RunStream {
             let kind = self.open[&run.ticket].kinds[begin + commands.first];
             commands.first += run.ticket + begin;
             let options = sessions::options(deadline, run.item.forward);
-            run.pipeline.submit_run(commands, kind, &self.sink, options).await;
+            run.pipeline.submit_run(commands, kind, options).await;
         }
 
         if let Err(refusal) = checked {
@@ -391,7 +391,7 @@ impl Calls for RunStream {
                 _share: node.context().batch_window.enter(),
             };
             self.open.insert(ticket, open);
-            let pipeline = Line::new(node.clone(), self.proposer);
+            let pipeline = Line::new(node.clone(), self.proposer, self.sink.clone());
             self.unstarted.push_back(Unstarted { item, ticket, first, next: 0, offset: 0, pipeline });
         }
         Ok(())

@@ -15,7 +15,7 @@ use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::config::limits::MAX_FORWARD_BYTES;
 use crate::error::ProposeError;
 use crate::node::proposal::UNANSWERED;
-use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes, RunSink, into_typed, typed};
+use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes, into_typed, typed};
 use crate::node::proposal::proposer::Proposer;
 use crate::session::batch::BatchError;
 use crate::session::pool::PooledSession;
@@ -42,7 +42,6 @@ struct Flight {
 /// Commands that are sent once and in order. Each attempt has a line of its own, since a failure breaks it.
 struct Attempt<R> {
     line: Line,
-    sink: RunSink,
     answers: mpsc::UnboundedReceiver<RunAnswer>,
     /// The commands that were sent and have no answer.
     missing: usize,
@@ -334,14 +333,14 @@ impl Flight {
 impl<R: 'static> Attempt<R> {
     fn new<S>(node: &RaftNode<S>) -> Self {
         let (sink, answers) = mpsc::unbounded_channel();
-        let line = Line::new(node.untyped(), Proposer::new_pipeline());
-        Self { line, sink, answers, missing: 0, replies: Vec::new() }
+        let line = Line::new(node.untyped(), Proposer::new_pipeline(), sink);
+        Self { line, answers, missing: 0, replies: Vec::new() }
     }
 
     async fn send(&mut self, run: CommandRun, flight: &Flight, timeout: Timeout) {
         self.missing += run.count;
         let kind = flight.kinds[run.first];
-        self.line.submit_run(run, kind, &self.sink, until(timeout, Instant::now(), true)).await;
+        self.line.submit_run(run, kind, until(timeout, Instant::now(), true)).await;
     }
 
     async fn next_answer(&mut self) -> Option<RunAnswer> {

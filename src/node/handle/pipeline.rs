@@ -32,21 +32,19 @@ pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
 }
 
 /// A [`Pipeline`] for the encoded commands of any state machine.
-pub(crate) struct UntypedPipeline {
-    line: Line,
-    sink: Arc<OutcomeSink>,
-}
+pub(crate) type UntypedPipeline = Line<Arc<OutcomeSink>>;
 
-/// The way of commands into the log, in order. After one that did not enter it, none does.
-pub(crate) struct Line {
+/// The way of commands into the log, in order. After one that did not enter it, none does. Outcomes go to a `K`.
+pub(crate) struct Line<K = RunSink> {
     node: AnyNode,
     stream: Arc<OrderedStream>,
     proposer: Proposer,
+    sink: K,
 }
 
-impl std::fmt::Debug for UntypedPipeline {
+impl<K> std::fmt::Debug for Line<K> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.line.stream.fmt(f)
+        self.stream.fmt(f)
     }
 }
 
@@ -99,7 +97,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
-        let (untyped, receiver) = UntypedPipeline::new(self.untyped(), Proposer::new_pipeline());
+        let (untyped, receiver) = UntypedPipeline::open(self.untyped(), Proposer::new_pipeline());
         (Pipeline { node: self.clone(), untyped }, Outcomes { receiver, machine: PhantomData })
     }
 }
@@ -134,9 +132,9 @@ impl<S: StateMachine> Pipeline<S> {
 }
 
 impl UntypedPipeline {
-    pub(crate) fn new(node: AnyNode, proposer: Proposer) -> (Self, OutcomeReceiver) {
+    pub(crate) fn open(node: AnyNode, proposer: Proposer) -> (Self, OutcomeReceiver) {
         let (sink, receiver) = pipeline_reply::channel(Some(Arc::clone(&node.context().proposal_metrics)));
-        (Self { line: Line::new(node, proposer), sink }, receiver)
+        (Self::new(node, proposer, sink), receiver)
     }
 
     /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind).
@@ -151,8 +149,7 @@ impl UntypedPipeline {
         awaits_local_apply: bool,
     ) {
         let len = payload.as_ref().map_or(0, |payload| payload.len());
-        let (options, permit) =
-            if self.line.forwards(options) { self.line.await_room(1, len, options).await } else { (options, None) };
+        let (options, permit) = self.await_room(1, len, options).await;
         self.propose(at, kind, payload, options, permit, awaits_local_apply);
     }
 
@@ -170,12 +167,12 @@ impl UntypedPipeline {
             Err(error) => (Default::default(), Some(error)),
         };
 
-        let context = self.line.node.context();
+        let context = self.node.context();
         let timer = context.time_proposal(kind);
         let mut command = PipelineCommand {
             sink: &self.sink,
-            stream: (!at.unordered).then_some(&self.line.stream),
-            proposer: self.line.proposer,
+            stream: (!at.unordered).then_some(&self.stream),
+            proposer: self.proposer,
             ticket: at.ticket,
             payload,
             deadline: timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE)),
@@ -188,36 +185,21 @@ impl UntypedPipeline {
             return;
         }
 
-        self.line.queue(command.into_proposal(), invalid);
-    }
-
-    /// As [`Pipeline::abort`].
-    pub(crate) fn abort(&self) {
-        self.line.stream.abort();
-    }
-
-    #[cfg(feature = "grpc")]
-    pub(crate) fn is_broken(&self) -> bool {
-        self.line.is_broken()
+        self.queue(command.into_proposal(), invalid);
     }
 }
 
-impl Line {
-    pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
-        Self { node, stream: Arc::default(), proposer }
-    }
-
-    /// Submits a whole run whose first command is of this kind, once there is room to forward it. Its answers go to
-    /// `sink` when this node has applied it.
-    pub(crate) async fn submit_run(&self, run: CommandRun, kind: usize, sink: &RunSink, options: ProposeOptions) {
+impl Line<RunSink> {
+    /// Submits a whole run whose first command is of this kind, once there is room to forward it. It is answered when
+    /// this node has applied it.
+    pub(crate) async fn submit_run(&self, run: CommandRun, kind: usize, options: ProposeOptions) {
         let CommandRun { first, count, payload } = run;
-        let (options, permit) =
-            if self.forwards(options) { self.await_room(count, payload.len(), options).await } else { (options, None) };
+        let (options, permit) = self.await_room(count, payload.len(), options).await;
 
         let timer = self.node.context().time_proposal(kind);
         let deadline = timer.after(options.deadline.unwrap_or(DEFAULT_DEADLINE));
         let trace = timer.trace();
-        let reply = Reply::Run(RunReply { sink: sink.clone(), tickets: first..first + count, timer });
+        let reply = Reply::Run(RunReply { sink: self.sink.clone(), tickets: first..first + count, timer });
         let proposal = PendingProposal {
             count,
             proposer: self.proposer,
@@ -229,6 +211,17 @@ impl Line {
         };
         self.queue(proposal, None);
     }
+}
+
+impl<K> Line<K> {
+    pub(crate) fn new(node: AnyNode, proposer: Proposer, sink: K) -> Self {
+        Self { node, stream: Arc::default(), proposer, sink }
+    }
+
+    /// As [`Pipeline::abort`].
+    pub(crate) fn abort(&self) {
+        self.stream.abort();
+    }
 
     /// Whether it refuses all further ordered commands.
     #[cfg(feature = "grpc")]
@@ -236,18 +229,18 @@ impl Line {
         self.stream.is_broken()
     }
 
-    fn forwards(&self, options: ProposeOptions) -> bool {
-        options.forward && !self.node.is_leader()
-    }
-
-    /// Waits for room to forward `count` commands with `len` bytes in all. Returns the options with the time that is
-    /// left.
+    /// Waits for room if `count` commands with `len` bytes in all are to be forwarded. Returns the options with the
+    /// time that is left.
     async fn await_room(
         &self,
         count: usize,
         len: usize,
         options: ProposeOptions,
     ) -> (ProposeOptions, Option<OwnedSemaphorePermit>) {
+        if !options.forward || self.node.is_leader() {
+            return (options, None);
+        }
+
         // A loop whose commands are all refused at once must let its task see their outcomes.
         tokio::task::coop::consume_budget().await;
         let needed = len.div_ceil(FORWARD_GRAIN).clamp(count, MAX_FORWARDS_IN_FLIGHT) as u32;
