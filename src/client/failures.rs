@@ -3,32 +3,27 @@
 //! The router reports a failure as an [`Outcome`], and a unary call or an item of `MachineStreams` as a [`Status`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::{Code, Status};
 
 use super::connections::leader::{Connection, Leader};
 use super::error::ClientError;
-use super::retry::{Attempt, Attempted};
+use super::retry::{Attempt, Attempted, PAUSE};
 use crate::error::unknown_text;
 use crate::grpc::details::is_final;
 use crate::grpc::{certainty, detail};
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ProposeResponse, ReplicaFailed, SessionRefused};
+use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ReplicaFailed, SessionRefused};
+
+pub(super) const NO_OUTCOME: &str = "the node returned no outcome";
 
 impl Leader {
-    /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
-    pub(super) async fn after_refusal<T>(&self, connection: &Arc<Connection>, outcome: &Outcome) -> Option<Attempt<T>> {
-        let (endpoint, why) = match outcome {
-            Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
-            Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
-            Outcome::Overloaded(overloaded) => {
-                return Some(Attempt::again(format!("overloaded: {}", overloaded.why), overloaded.retry_after_ms));
-            }
-            Outcome::NotAppended(refusal) => return Some(Attempt::again(&refusal.why, 0)),
-            _ => return None,
-        };
-        self.leave(connection, endpoint, why).await;
-        Some(Attempt::elsewhere(why))
+    /// Leaves the node if the refusal says so.
+    pub(super) async fn after_refusal(&self, connection: &Arc<Connection>, refusal: &Refusal) {
+        if let Some(endpoint) = &refusal.hint {
+            self.leave(connection, endpoint, &refusal.why).await;
+        }
     }
 
     /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
@@ -89,12 +84,20 @@ pub(super) fn is_missing_route(status: &Status) -> bool {
     status.code() == Code::Unimplemented && certainty(status) == Certainty::Unknown
 }
 
-/// What a node has replied to one command of a batch.
+/// Why a command has entered no log, and when it may be sent again.
+#[derive(Clone)]
+pub(super) struct Refusal {
+    pub(super) why: String,
+    pub(super) pause: Duration,
+    /// If the command has to go to another node: the leader's endpoint, which may be empty.
+    hint: Option<String>,
+}
+
+/// What a node has replied to one command of a batch, or to one of the router.
 #[derive(Clone)]
 pub(super) enum CommandReply<R> {
     Final(Result<R, ClientError>),
-    /// The command entered no log, and may be sent again.
-    Transient(Outcome),
+    Transient(Refusal),
     /// The command may have been applied.
     Unknown(String),
 }
@@ -118,35 +121,23 @@ impl<R> CommandReply<R> {
 
     /// The reply for any outcome but a response. `None` is a kind of outcome that this release does not know.
     pub(super) fn of_failure(outcome: Option<Outcome>) -> Self {
+        let elsewhere = |why, hint| Self::Transient(Refusal { why, pause: Duration::ZERO, hint: Some(hint) });
         match outcome {
+            Some(Outcome::NotLeader(hint)) => elsewhere(hint.why, hint.leader_endpoint),
+            Some(Outcome::ReplicaFailed(failed)) => elsewhere(failed.what_to_do, failed.leader_endpoint),
+            Some(Outcome::Overloaded(load)) => Self::again(format!("overloaded: {}", load.why), load.retry_after_ms),
+            Some(Outcome::NotAppended(refusal)) => Self::again(refusal.why, 0),
+            Some(Outcome::Rejected(rejection)) => Self::Final(Err(ClientError::Rejected(rejection))),
+            Some(Outcome::Invalid(Invalid { field, why, .. })) => Self::Final(Err(ClientError::Invalid { field, why })),
+            Some(Outcome::SessionRefused(refusal)) => Self::Final(Err(refusal_of_session(refusal))),
             Some(Outcome::Unknown(entry)) => Self::Unknown(unknown_text(entry.index, entry.term)),
-            Some(
-                refusal @ (Outcome::NotLeader(_)
-                | Outcome::Overloaded(_)
-                | Outcome::NotAppended(_)
-                | Outcome::ReplicaFailed(_)),
-            ) => Self::Transient(refusal),
-            outcome => match outcome.map(final_result) {
-                Some(Err(error)) => Self::Final(Err(error)),
-                _ => Self::Unknown("the node returned no outcome".to_owned()),
-            },
+            Some(Outcome::Response(_)) | None => Self::Unknown(NO_OUTCOME.to_owned()),
         }
     }
-}
 
-/// The result of an attempt by a final outcome.
-pub(super) fn final_result(outcome: Outcome) -> Result<ProposeResponse, ClientError> {
-    match outcome {
-        Outcome::Response(response) => Ok(response),
-        Outcome::Rejected(refusal) => Err(ClientError::Rejected(refusal)),
-        Outcome::Invalid(invalid) => Err(ClientError::Invalid { field: invalid.field, why: invalid.why }),
-        Outcome::SessionRefused(refusal) => Err(refusal_of_session(refusal)),
-        // Not final: callers retry after these.
-        Outcome::NotLeader(_)
-        | Outcome::Overloaded(_)
-        | Outcome::NotAppended(_)
-        | Outcome::ReplicaFailed(_)
-        | Outcome::Unknown(_) => Err(ClientError::Unknown { why: "the node reported no final outcome".to_owned() }),
+    /// The same node may take the command after `millis`, or after the shortest pause.
+    pub(super) fn again(why: String, millis: u64) -> Self {
+        Self::Transient(Refusal { why, pause: Duration::from_millis(millis).max(PAUSE), hint: None })
     }
 }
 
@@ -161,8 +152,6 @@ fn refusal_of_session(refusal: SessionRefused) -> ClientError {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::client::retry::now;
     use crate::session::{Round, Timeout};
@@ -172,7 +161,10 @@ mod tests {
         let certainty = |outcome, unknown: bool| {
             let mut round = Round::single(Timeout::new(now(), Duration::ZERO)).resumed(unknown.into());
             round.next(now());
-            round.record([Err(final_result(outcome).expect_err("no response").into_failure())]);
+            let CommandReply::Final(Err(error)) = CommandReply::<()>::of_failure(Some(outcome)) else {
+                panic!("it ends the call");
+            };
+            round.record([Err(error.into_failure())]);
             ClientError::of(round.failure(0)).certainty()
         };
         let refused = |reason: &str, certainty: Certainty| {

@@ -22,7 +22,7 @@ use crate::session::{Cure, Failure, Round, Step, Timeout};
 /// Time for the response of a node to arrive after its own timeout.
 pub(super) const GRACE: Duration = Duration::from_millis(250);
 /// The shortest pause before a call is repeated at the same node.
-const PAUSE: Duration = Duration::from_millis(5);
+pub(super) const PAUSE: Duration = Duration::from_millis(5);
 /// Every wait of a call ends soon after [`GRACE`]. A call that ends this long after its deadline has not been running.
 const STALL: Duration = Duration::from_millis(750);
 

@@ -150,20 +150,15 @@ impl Client {
 impl Leader {
     /// Evaluates the replies to a batch. The first one that is not final says where and when to go on.
     async fn after_replies<R>(&self, to: &Arc<Connection>, replies: Vec<CommandReply<R>>) -> Attempt<Replies<R>> {
-        let refusal = match replies.iter().find(|reply| !matches!(reply, CommandReply::Final(_))) {
-            Some(CommandReply::Transient(refusal)) => Some(refusal.clone()),
-            Some(_) => None,
-            None => {
-                self.served();
-                None
+        let first_open = replies.iter().find(|reply| !matches!(reply, CommandReply::Final(_)));
+        if first_open.is_none() {
+            self.served();
+        }
+        let (why, pause) = match first_open {
+            Some(CommandReply::Transient(refusal)) => {
+                self.after_refusal(to, refusal).await;
+                (refusal.why.clone(), refusal.pause)
             }
-        };
-        let again = match refusal {
-            Some(refusal) => self.after_refusal::<()>(to, &refusal).await,
-            None => None,
-        };
-        let (why, pause) = match again {
-            Some(Attempt::Again { why, pause }) => (why, pause),
             _ => (BEHIND.to_owned(), Duration::ZERO),
         };
 

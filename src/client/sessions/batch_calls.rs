@@ -13,7 +13,7 @@ use super::encoded_round::EncodedRound;
 use super::heard::{Heard, Hearing};
 use super::position::request_with_founding;
 use crate::client::connections::link::Link;
-use crate::client::failures::CommandReply;
+use crate::client::failures::{CommandReply, NO_OUTCOME};
 use crate::client::machine_attempts::submit;
 use crate::client::retry::{GRACE, answer_by};
 use crate::client::streams::call_stream::{OutcomeReader, SentCall, StreamOutcome};
@@ -24,15 +24,13 @@ use crate::grpc::details::is_final;
 use crate::grpc::{TAKES_RUNS, certainty, detail};
 use crate::in_use::InUse;
 use crate::proto::machine_streams_client::MachineStreamsClient;
-use crate::proto::propose_outcome::Outcome;
 use crate::proto::{
-    CallOutcomes, Certainty, InSession, Invalid, MachineSubmitRequest, NotAppended, Overloaded, RunItem, RunItems,
-    SubmitItem, SubmitItems,
+    CallOutcomes, Certainty, InSession, Invalid, MachineSubmitRequest, Overloaded, RunItem, RunItems, SubmitItem,
+    SubmitItems,
 };
 use crate::types::{Incarnation, LogIndex};
 
 pub(super) const BEHIND: &str = "an earlier command of the batch is not known to be applied";
-const NO_OUTCOME: &str = "the node returned no outcome";
 
 type Replies<R = Applied> = Vec<CommandReply<R>>;
 
@@ -69,7 +67,7 @@ impl<C: Batched> Sending<C> {
 
 /// The commands of a round, with the calls that carry them in order.
 pub(in crate::client) trait Batched: Send + Sync + Sized + 'static {
-    type Response: Send + 'static;
+    type Response: Send + Sync + 'static;
 
     fn count(&self) -> usize;
 
@@ -260,7 +258,7 @@ impl Sending<EncodedRound> {
         let mut refusal = is_refused.then_some(end);
         Ok(hearing.end(|| match refusal.take() {
             Some(refusal) => CommandReply::of_status(refusal),
-            None if is_refused => not_appended(BEHIND.to_owned()),
+            None if is_refused => CommandReply::again(BEHIND.to_owned(), 0),
             None => CommandReply::Unknown(why.clone()),
         }))
     }
@@ -295,7 +293,7 @@ impl Sending<EncodedRound> {
         let request = self.commands().encoding.mark(self.request(message));
 
         let first = reply_of(answer_by(self.until, submit(link.channel(), request)).await);
-        let rest = self.open.clone().skip(1).map(|_| not_appended(BEHIND.to_owned()));
+        let rest = self.open.clone().skip(1).map(|_| CommandReply::again(BEHIND.to_owned(), 0));
         std::iter::once(first).chain(rest).collect()
     }
 }
@@ -307,10 +305,6 @@ fn reply_of(outcome: MachineResult) -> CommandReply<Applied> {
         }
         Err(status) => CommandReply::of_status(status),
     }
-}
-
-fn not_appended<R>(why: String) -> CommandReply<R> {
-    CommandReply::Transient(Outcome::NotAppended(NotAppended { why, ..Default::default() }))
 }
 
 /// Whether the node has ended a stream at a message above its limit.

@@ -8,11 +8,11 @@ use crate::client::Client;
 use crate::client::attempts::{Attempts, Command};
 use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
-use crate::client::failures::final_result;
+use crate::client::failures::{CommandReply, NO_OUTCOME};
 use crate::client::retry::{Attempt, Attempted, GRACE};
 use crate::client::sessions::calls::Services;
 use crate::client::streams::call_stream::StreamOutcome;
-use crate::error::{SessionRefusal, unknown_text};
+use crate::error::SessionRefusal;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -114,24 +114,34 @@ impl Client {
         let outcome = match leader.streamed_answer(outcome, &to, until + GRACE).await {
             Ok(Some(outcome)) => outcome,
             Ok(None) => {
-                let why = "the node returned no outcome";
-                leader.lost(&to, why).await;
-                return Ok(Attempt::Unknown(why.to_owned()));
+                leader.lost(&to, NO_OUTCOME).await;
+                return Ok(Attempt::Unknown(NO_OUTCOME.to_owned()));
             }
             Err(attempt) => return Ok(attempt),
         };
 
-        if let Some(again) = leader.after_refusal(&to, &outcome).await {
-            return Ok(again);
+        match CommandReply::of_router(Some(outcome)) {
+            CommandReply::Transient(refusal) => {
+                leader.after_refusal(&to, &refusal).await;
+                Ok(Attempt::Again { why: refusal.why, pause: refusal.pause })
+            }
+            CommandReply::Unknown(why) => Ok(Attempt::Unknown(why)),
+            CommandReply::Final(result) => {
+                leader.served();
+                let response = result?;
+                self.inner.foundings.note(founding, response.index);
+                Ok(Attempt::Answered(response))
+            }
         }
-        if let Outcome::Unknown(entry) = outcome {
-            return Ok(Attempt::Unknown(unknown_text(entry.index, entry.term)));
-        }
+    }
+}
 
-        leader.served();
-        let response = final_result(outcome)?;
-        self.inner.foundings.note(founding, response.index);
-        Ok(Attempt::Answered(response))
+impl CommandReply<ProposeResponse> {
+    pub(super) fn of_router(outcome: Option<Outcome>) -> Self {
+        match outcome {
+            Some(Outcome::Response(response)) => Self::Final(Ok(response)),
+            failure => Self::of_failure(failure),
+        }
     }
 }
 

@@ -10,7 +10,6 @@ use crate::client::sessions::batch_calls::{Batched, Sending};
 use crate::client::sessions::numbered::SequencedCommand;
 use crate::client::{Client, Session};
 use crate::in_use::InUse;
-use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{self, ProposeBatchRequest, ProposeResponse};
 use crate::router::RouterCommand;
@@ -115,10 +114,6 @@ impl Batched for Vec<proto::RouterCommand> {
             forward: sending.forward,
         });
         let answer = answer_by(sending.until, RouterClient::new(link.channel()).propose_batch(request)).await?;
-        let reply = |outcome: proto::ProposeOutcome| match outcome.outcome {
-            Some(Outcome::Response(response)) => CommandReply::Final(Ok(response)),
-            outcome => CommandReply::of_failure(outcome),
-        };
-        Ok(answer.into_inner().outcomes.into_iter().map(reply).collect())
+        Ok(answer.into_inner().outcomes.into_iter().map(|reply| CommandReply::of_router(reply.outcome)).collect())
     }
 }
