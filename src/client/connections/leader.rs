@@ -25,7 +25,7 @@ const BACKOFF: Backoff = Backoff::between(Duration::from_millis(5), Duration::fr
 const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// A stream of commands that lasts as long as its connection, if the state machine's service has one.
-pub(in crate::client) type ProposeStream = CallStream<Option<Outcome>>;
+pub(in crate::client) type ProposeStream = Arc<CallStream<Option<Outcome>>>;
 
 /// A connection to the presumed leader.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Connection {
     }
 
     fn is_open(&self) -> bool {
-        !self.left.load(Ordering::Relaxed) && self.stream.get().is_none_or(ProposeStream::is_open)
+        !self.left.load(Ordering::Relaxed) && self.stream.get().is_none_or(|stream| stream.is_open())
     }
 
     /// Notes that a call begins, unless the connection is of no more use.

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -95,20 +94,11 @@ impl<T> SentCall<T> {
     }
 }
 
-/// A handle to a stream. When the last clone is dropped, the stream takes no more calls and ends with its last outcome.
+/// The handle of a stream. When it is dropped, the stream takes no more calls and ends with its last outcome.
 #[derive(Debug)]
-pub(in crate::client) struct CallStream<T>(Arc<Handle<T>>);
+pub(in crate::client) struct CallStream<T>(Arc<Shared<T>>);
 
-impl<T> Clone for CallStream<T> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-#[derive(Debug)]
-struct Handle<T>(Arc<Shared<T>>);
-
-impl<T> Drop for Handle<T> {
+impl<T> Drop for CallStream<T> {
     fn drop(&mut self) {
         self.0.state().closed = true;
         self.0.wake();
@@ -124,12 +114,12 @@ impl<T> Drop for BreakOnDrop<T> {
     }
 }
 
-/// State shared by the handles, the connection and the stream's task. It is locked once per sent call and once per
+/// State shared by the handle, the connection and the stream's task. It is locked once per sent call and once per
 /// received message.
 #[derive(Debug)]
 struct Shared<T> {
-    /// Mirrors `State::broken`, so that it can be read without the lock.
-    broken: AtomicBool,
+    /// Why the stream broke. It is set with the lock held, and can be read without.
+    broken: OnceLock<String>,
     /// Set when the node accepts the stream, unless its release names no founding.
     founding: OnceLock<Incarnation>,
     state: Mutex<State<T>>,
@@ -154,12 +144,10 @@ struct State<T> {
     /// Calls that wait for their outcome, by id.
     waiting: FxHashMap<u64, Waiter<T>>,
     sweeper_sleeps: bool,
-    /// No handle is left.
+    /// The handle is dropped.
     closed: bool,
     /// As [`OutcomeReader::CAN_CANCEL`].
     can_cancel: bool,
-    /// Why the stream broke.
-    broken: Option<String>,
 }
 
 #[derive(Debug)]
@@ -181,7 +169,7 @@ impl<T: Send + 'static> CallStream<T> {
         let shared = Arc::new(Shared::new(R::CAN_CANCEL));
         in_use.declare_budget("calls without an answer", &shared, Shared::held);
         let (refuse, refusal) = oneshot::channel();
-        let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
+        let stream = Self(Arc::clone(&shared));
         let ends_waits = BreakOnDrop(Arc::clone(&shared));
 
         tokio::spawn(async move {
@@ -198,10 +186,6 @@ impl<T: Send + 'static> CallStream<T> {
         (stream, refusal)
     }
 
-    fn shared(&self) -> &Arc<Shared<T>> {
-        &self.0.0
-    }
-
     /// Whether a node has accepted the stream. Only the founding shows that, since tonic also takes a proxy's page of
     /// error for the start of a response.
     pub(in crate::client) fn is_accepted(&self) -> bool {
@@ -210,11 +194,11 @@ impl<T: Send + 'static> CallStream<T> {
 
     /// The founding that the node has named, which is [`Incarnation::NONE`] if it was in no cluster yet.
     pub(in crate::client) fn founding(&self) -> Option<Incarnation> {
-        self.shared().founding.get().copied()
+        self.0.founding.get().copied()
     }
 
     pub(in crate::client) fn is_open(&self) -> bool {
-        !self.shared().broken.load(Ordering::Acquire)
+        self.0.broken.get().is_none()
     }
 
     /// Sends a call, whose fields after the id `write` writes. Its wait ends at the latest [`SWEEP_INTERVAL`] after
@@ -227,8 +211,8 @@ impl<T: Send + 'static> CallStream<T> {
     ) -> SentCall<T> {
         let (reply, outcome) = oneshot::channel();
         let waiter = Waiter { reply, overdue, until };
-        let id = self.shared().submit(write, waiter);
-        SentCall { outcome, waits_at: id.map(|id| (Arc::clone(self.shared()), id)) }
+        let id = self.0.submit(write, waiter);
+        SentCall { outcome, waits_at: id.map(|id| (Arc::clone(&self.0), id)) }
     }
 }
 
@@ -258,11 +242,6 @@ impl<T> State<T> {
         let nth = self.outgoing.partition_point(|items| items.next() <= id);
         self.outgoing[nth].cancel(id);
     }
-
-    /// Whether no further message can follow. A call that waits may still need its cancellation.
-    fn is_complete(&self) -> bool {
-        self.broken.is_some() || self.closed && (!self.can_cancel || self.waiting.is_empty())
-    }
 }
 
 impl<T> Shared<T> {
@@ -278,14 +257,18 @@ impl<T> Shared<T> {
             sweeper_sleeps: false,
             closed: false,
             can_cancel,
-            broken: None,
         };
         Self {
-            broken: AtomicBool::new(false),
+            broken: OnceLock::new(),
             founding: OnceLock::new(),
             state: Mutex::new(state),
             sweeper_wakeup: Notify::new(),
         }
+    }
+
+    /// Whether no further message can follow. A call that waits may still need its cancellation.
+    fn is_complete(&self, state: &State<T>) -> bool {
+        self.broken.get().is_some() || state.closed && (!state.can_cancel || state.waiting.is_empty())
     }
 
     /// Whether the node has answered every call.
@@ -320,7 +303,7 @@ impl<T> Shared<T> {
     /// Returns the id of the call, unless it has its outcome already.
     fn submit(&self, write: impl FnOnce(&mut FieldWriter<'_>), waiter: Waiter<T>) -> Option<u64> {
         let mut state = self.state();
-        if let Some(why) = &state.broken {
+        if let Some(why) = self.broken.get() {
             // An error means that the caller has given up, here and below.
             let _ = waiter.reply.send(StreamOutcome::NotStarted(why.clone()));
             return None;
@@ -367,7 +350,7 @@ impl<T> Shared<T> {
             state.last_message_len = items.len();
             return Poll::Ready(Some(items));
         }
-        if state.is_complete() {
+        if self.is_complete(&state) {
             return Poll::Ready(None);
         }
 
@@ -389,7 +372,7 @@ impl<T> Shared<T> {
             Some((state.waiting.remove(id)?.reply, None))
         };
         let callers: Vec<_> = outcomes.iter().map(caller_of).collect();
-        let is_complete = state.is_complete();
+        let is_complete = self.is_complete(&state);
         // A woken caller may submit again at once, from another thread.
         drop(state);
 
@@ -423,7 +406,7 @@ impl<T> Shared<T> {
                 if !state.waiting.is_empty() {
                     return true;
                 }
-                if state.closed || state.broken.is_some() {
+                if state.closed || self.broken.get().is_some() {
                     return false;
                 }
                 state.sweeper_sleeps = true;
@@ -462,8 +445,7 @@ impl<T> Shared<T> {
     /// Ends all waits. `sent` is the certainty of the calls that were sent and have no outcome.
     fn abort(&self, why: &str, sent: Certainty) {
         let mut state = self.state();
-        self.broken.store(true, Ordering::Release);
-        state.broken.get_or_insert_with(|| why.to_owned());
+        self.broken.get_or_init(|| why.to_owned());
         state.outgoing.clear();
         let sent_count = state.sent_count;
         for (id, waiter) in state.waiting.drain() {
@@ -657,7 +639,7 @@ mod tests {
     #[tokio::test]
     async fn a_dropped_or_expired_call_is_cancelled_as_early_as_possible() {
         let shared = Arc::new(Shared::new(true));
-        let stream = CallStream(Arc::new(Handle(Arc::clone(&shared))));
+        let stream = CallStream(Arc::clone(&shared));
         let later = Instant::now() + SWEEP_INTERVAL;
         let call = || stream.send(|_| {}, None, later);
 
@@ -687,7 +669,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_that_cannot_cancel_only_forgets_a_dropped_call() {
         let shared = Arc::new(Shared::new(false));
-        let stream = CallStream(Arc::new(Handle(Arc::clone(&shared))));
+        let stream = CallStream(Arc::clone(&shared));
         drop(stream.send(|_| {}, None, Instant::now()));
         let message = take_with_cancelled(&shared).await;
         assert_eq!(message, Some((vec![0], Vec::new())));

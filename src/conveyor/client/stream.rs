@@ -62,7 +62,7 @@ impl Client {
 
     async fn open_stream(&self, channel: Channel) -> Result<ProposeStream, Status> {
         let (stream, refusal) = CallStream::open(channel, PROPOSE_STREAM, RouterOutcomes, &self.inner.in_use);
-        refusal.await.ok().map_or(Ok(stream), Err)
+        refusal.await.ok().map_or(Ok(Arc::new(stream)), Err)
     }
 }
 
