@@ -10,7 +10,7 @@ use super::attempts::Command;
 use super::error::ClientError;
 use super::machine_attempts::{EncodedCommand, Encoding};
 use super::retry::now;
-use super::sessions::numbered::NumberedCommand;
+use super::sessions::numbered::{NumberedCommand, SequencedCommand};
 use super::sessions::session::Session;
 use super::watches::watcher::MachineWatcher;
 use super::{Client, ClientOptions};
@@ -310,7 +310,8 @@ impl<S: StateMachine> TypedSession<S> {
     /// # Errors
     /// If the command cannot be encoded, or too many commands of the session are in flight until the deadline.
     pub async fn number(&self, command: &S::Command) -> Result<NumberedCommand<'_, S>, ClientError> {
-        self.session.number_typed::<S>(command).await
+        let command = EncodedCommand::of::<S>(command)?;
+        Ok(NumberedCommand(SequencedCommand::new(&self.session, command).await?, PhantomData))
     }
 
     /// Closes the session, and discards what the cluster remembers of it.

@@ -171,7 +171,7 @@ impl<R> Batch<R> {
 
         let goes_on = applied == round.len() || round.needs_new_session();
         let result = if goes_on { Ok(()) } else { Err(round.failure(applied)) };
-        self.outcomes.extend(round.into_responses().take(applied).map(|response| response.and_then(&mut read)));
+        self.outcomes.extend(round.into_results().take(applied).map(|result| result.ok().and_then(&mut read)));
         result
     }
 

@@ -280,13 +280,7 @@ impl<R, E: AttemptError> Round<R, E> {
         self.has_lost_session() && self.unknown() == 0
     }
 
-    /// The response of each command that has had a reply.
-    pub(super) fn into_responses(self) -> impl Iterator<Item = Option<R>> {
-        self.known.into_iter().map(Result::ok)
-    }
-
     /// The result of each command.
-    #[cfg_attr(not(feature = "client"), allow(dead_code))]
     pub(crate) fn into_results(self) -> impl Iterator<Item = Result<R, Failed<E>>> {
         let known = self.known.into_iter().map(|known| known.map_err(|failed| *failed));
         known.chain(std::iter::repeat_with(|| Err(unsent()))).take(self.len)

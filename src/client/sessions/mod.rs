@@ -7,7 +7,6 @@ mod encoded_round;
 mod heard;
 #[cfg(test)]
 mod interleavings;
-pub(super) mod machine;
 pub(super) mod numbered;
 pub(super) mod numbers;
 pub(super) mod once;

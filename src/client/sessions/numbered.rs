@@ -8,6 +8,7 @@ use crate::client::attempts::Command;
 use crate::client::error::ClientError;
 use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::Single;
+use crate::proto::MachineProposeResponse;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -32,6 +33,23 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         let position = self.session.position(self.reserved.first);
         self.round.restart(client.timeout());
         client.replicate(&self.command, Some(&position), &mut self.round).await
+    }
+}
+
+/// # Your own state machine
+impl Session {
+    /// As [`TypedSession::propose`](crate::client::TypedSession::propose), for a program without the state machine's
+    /// types. It takes what [`StateMachine::decode`] reads, and the [version](StateMachine::command_version) that the
+    /// command needs.
+    ///
+    /// # Errors
+    /// As that call.
+    pub async fn propose_bytes(
+        &self,
+        command: impl Into<Vec<u8>>,
+        version: u16,
+    ) -> Result<MachineProposeResponse, ClientError> {
+        SequencedCommand::new(self, EncodedCommand::untyped(command.into(), version)).await?.send().await
     }
 }
 

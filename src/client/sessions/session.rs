@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -36,17 +36,8 @@ pub struct Session {
     services: Services,
     id: SessionId,
     numbers: Arc<SequenceNumbers>,
-    _keeper: Option<KeepAliveTask>,
-}
-
-/// The task that keeps a session alive, aborted when this is dropped.
-#[derive(Debug)]
-struct KeepAliveTask(AbortHandle);
-
-impl Drop for KeepAliveTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    /// The task that keeps the session alive, which ends when this is dropped.
+    _keeper: JoinSet<()>,
 }
 
 impl Client {
@@ -64,11 +55,9 @@ impl Client {
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
         self.inner.in_use.declare_budget("numbers of sessions' commands", &numbers, open);
-        let keep_alive = self.inner.keep_sessions.map(|every| {
-            let task = self.clone().keep_alive(services, id, every, Arc::clone(&numbers));
-            KeepAliveTask(tokio::spawn(task).abort_handle())
-        });
-        Ok(Session { client: self.clone(), services, id, numbers, _keeper: keep_alive })
+        let keep_alive = |every| self.clone().keep_alive(services, id, every, Arc::clone(&numbers));
+        let keeper = JoinSet::from_iter(self.inner.keep_sessions.map(keep_alive));
+        Ok(Session { client: self.clone(), services, id, numbers, _keeper: keeper })
     }
 
     /// Sends a keep-alive when the session had no command for `every`, until the session is over.
