@@ -11,10 +11,11 @@ use tonic_prost::ProstCodec;
 
 use super::position::request_with_founding;
 use crate::client::Client;
+use crate::client::connections::leader::Connection;
 use crate::client::error::ClientError;
 use crate::client::failures::is_missing_route;
 use crate::client::hedge::OpenAttempts;
-use crate::client::retry::{Attempt, Attempted, answer_by, retry_harmless};
+use crate::client::retry::{Attempt, answer_by, retry_harmless};
 use crate::grpc::details::is_final;
 use crate::grpc::{POOLED, detail, founding};
 use crate::proto::{
@@ -34,17 +35,6 @@ pub(in crate::client) enum Purpose {
     OpenForPool,
     /// Any other call, which waits out an overload.
     Other,
-}
-
-/// What the attempts of one call have in common.
-struct SessionCall<Q> {
-    services: Services,
-    method: &'static str,
-    message: Q,
-    founding: Option<Incarnation>,
-    until: Instant,
-    purpose: Purpose,
-    open_attempts: OpenAttempts,
 }
 
 impl Client {
@@ -82,32 +72,16 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let call =
-            SessionCall { services, method, message, founding, until, purpose, open_attempts: OpenAttempts::default() };
-        retry_harmless(until, || self.session_attempt(&call)).await
-    }
-
-    async fn session_attempt<Q, A>(&self, call: &SessionCall<Q>) -> Attempted<Response<A>>
-    where
-        Q: Message + Copy + 'static,
-        A: Message + Default + 'static,
-    {
-        let SessionCall { services, method, message, founding, until, purpose, .. } = *call;
-        let connection = self.inner.leader.connection(until).await?;
-
-        let client = self.clone();
-        let to = Arc::clone(&connection);
-        let attempt = async move {
-            let request = move || {
-                let mut request = request_with_founding(message, founding, until);
-                if purpose == Purpose::OpenForPool {
-                    request.metadata_mut().insert(POOLED, MetadataValue::from_static("1"));
-                }
-                request
-            };
-            let answer = call_service(to.channel(), services, method, request);
+        let request = move || {
+            let mut request = request_with_founding(message, founding, until);
+            if purpose == Purpose::OpenForPool {
+                request.metadata_mut().insert(POOLED, MetadataValue::from_static("1"));
+            }
+            request
+        };
+        let send = move |client: Self, to: Arc<Connection>| async move {
             let leader = &client.inner.leader;
-            match answer_by(until, answer).await {
+            match answer_by(until, call_service::<Q, A>(to.channel(), services, method, request)).await {
                 Ok(answer) => {
                     leader.served();
                     Ok(Attempt::Answered(answer))
@@ -118,7 +92,13 @@ impl Client {
             }
         };
 
-        self.inner.leader.attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt)).await
+        let open_attempts = OpenAttempts::default();
+        let attempt = || async {
+            let connection = self.inner.leader.connection(until).await?;
+            let sending = Box::pin(send(self.clone(), Arc::clone(&connection)));
+            self.inner.leader.attempt_repeatable(&connection, &open_attempts, sending).await
+        };
+        retry_harmless(until, attempt).await
     }
 }
 
