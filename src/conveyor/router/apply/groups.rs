@@ -5,11 +5,10 @@ use std::iter;
 use std::sync::Arc;
 
 use super::hash_indexes::Entry;
-use super::revocations::Release;
 use super::store::Store;
-use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within};
+use super::{Applied, CommandOutput, Rejection, applied, at_most, limits, not_found, outcome, unchanged};
 use crate::router::state::{GroupKey, bucket};
-use crate::router::{Behind, GroupState, Id, Offset, OrderedMap, RouterCommand};
+use crate::router::{Behind, GroupState, Id, Offset, OrderedMap};
 
 /// On whose behalf a group's offset is committed.
 #[derive(Clone, Copy)]
@@ -22,36 +21,8 @@ pub(super) enum Committer<'a> {
 }
 
 impl Store<'_> {
-    pub(super) fn apply_group(&mut self, command: RouterCommand) -> Applied {
-        match command {
-            RouterCommand::JoinGroup { service_id, group_id, stage_id } => self.join(&service_id, &group_id, &stage_id),
-            RouterCommand::EnterGroup { service_id, group_id, stage_id } => {
-                self.enter(&service_id, &group_id, &stage_id)
-            }
-            RouterCommand::SpreadPartitions { group_id, assignments, generation } => {
-                self.spread_partitions(&group_id, assignments, generation, Release::AnyRenewal)
-            }
-            RouterCommand::MovePartitions { group_id, assignments, generation } => {
-                self.spread_partitions(&group_id, assignments, generation, Release::OnceTold)
-            }
-            RouterCommand::LeaveGroup { service_id, group_id } => {
-                let left = self.leave(&group_id, &service_id);
-                let group = self.state.groups.get(group_id.as_str());
-                let output = CommandOutput::Generation { generation: group.map_or(0, |group| group.generation) };
-                outcome(left, output)
-            }
-            RouterCommand::AssignPartitions { group_id, assignments, generation } => {
-                self.assign_partitions(&group_id, assignments, generation)
-            }
-            RouterCommand::CommitGroupOffsets { group_id, service_id, generation, offsets } => {
-                self.commit_group_offsets(&group_id, &service_id, generation, &offsets)
-            }
-            _ => unchanged(CommandOutput::None),
-        }
-    }
-
     /// Joins a group, with what earlier members have left behind out of the way.
-    fn enter(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
+    pub(super) fn enter(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
         if !self.state.services.contains_key(service) {
             return Err(not_found("service", service));
         }
@@ -74,10 +45,8 @@ impl Store<'_> {
         self.join(service, group_id, stage)
     }
 
-    fn join(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
-        let Some((service, _)) = self.state.services.get_key_value(service) else {
-            return Err(not_found("service", service));
-        };
+    pub(super) fn join(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
+        let (service, _) = self.state.services.get_key_value(service).ok_or_else(|| not_found("service", service))?;
         let service = service.clone();
 
         let old = self.state.groups.get(group_id);
@@ -90,7 +59,7 @@ impl Store<'_> {
                 return unchanged(joined(old, &service));
             }
         } else {
-            within("groups", self.state.groups.len() + 1, limits::MAX_GROUPS)?;
+            at_most("groups", self.state.groups.len() + 1, limits::MAX_GROUPS)?;
         }
 
         let retired = self.state.coordination.retired.get(&bucket(group_id));
@@ -105,7 +74,7 @@ impl Store<'_> {
         };
         let mut group = old.map_or_else(empty, |old| GroupState::clone(old));
 
-        within("members", group.members.len() + 1, limits::MAX_MEMBERS)?;
+        at_most("members", group.members.len() + 1, limits::MAX_MEMBERS)?;
         group.members.insert(service.clone(), Arc::from([]));
         group.generation += 1;
         group.revision = self.state.clock.index;
@@ -113,6 +82,12 @@ impl Store<'_> {
         let output = joined(&group, &service);
         self.put_group(group);
         applied(output)
+    }
+
+    pub(super) fn leave_group(&mut self, group: &str, service: &str) -> Applied {
+        let left = self.leave(group, service);
+        let generation = self.state.groups.get(group).map_or(0, |group| group.generation);
+        outcome(left, CommandOutput::Generation { generation })
     }
 
     /// Removes a member and its partitions from a group; returns whether it was a member.
@@ -139,9 +114,7 @@ impl Store<'_> {
         mut assignments: BTreeMap<String, Vec<u32>>,
         generation: u64,
     ) -> Applied {
-        let Some(old) = self.state.groups.get(group_id).cloned() else {
-            return Err(not_found("group", group_id));
-        };
+        let old = self.state.groups.get(group_id).cloned().ok_or_else(|| not_found("group", group_id))?;
 
         assignments.values_mut().for_each(|list| list.sort_unstable());
         let current = old.generation;
@@ -205,9 +178,7 @@ impl Store<'_> {
             Some(entry) => Some(entry.owner),
             None => indexes.groups.find(group_id),
         };
-        let Some(number) = number else {
-            return Err(not_found("group", group_id));
-        };
+        let number = number.ok_or_else(|| not_found("group", group_id))?;
 
         let group = &indexes.groups[number];
         let owner = || match known {
@@ -234,16 +205,14 @@ impl Store<'_> {
         outcome(changed, CommandOutput::Offset { current: offset })
     }
 
-    fn commit_group_offsets(
+    pub(super) fn commit_group_offsets(
         &mut self,
         group_id: &str,
         service: &str,
         generation: u64,
         offsets: &BTreeMap<String, BTreeMap<u32, u64>>,
     ) -> Applied {
-        let Some(number) = self.hash_indexes.groups.find(group_id) else {
-            return Err(not_found("group", group_id));
-        };
+        let number = self.hash_indexes.groups.find(group_id).ok_or_else(|| not_found("group", group_id))?;
         let group = &self.hash_indexes.groups[number];
         fence_generation(group, generation)?;
 
@@ -280,7 +249,7 @@ impl Store<'_> {
             return Ok(());
         }
         let new = keys.filter(|key| !known.contains_key(key));
-        within("group_offsets", known.len() + new.count(), limits::MAX_OFFSETS)
+        at_most("group_offsets", known.len() + new.count(), limits::MAX_OFFSETS)
     }
 
     /// As [`raise`](Self::raise), or adds a new offset. `entry`: the offset's, if it is not new. `group`: the

@@ -23,10 +23,11 @@ pub(crate) use store::Store;
 
 #[cfg(not(test))]
 use super::command::limits;
-use super::command::{FrequentCommand, RouterCommand};
+use super::command::{FrequentCommand, RouterCommand, at_most};
 use super::response::{CommandOutput, Outcome, Rejection};
 use super::state::GroupKey;
 use groups::Committer;
+use revocations::Release;
 
 /// The outcome of a command; `Err` is [`Outcome::Rejected`].
 pub(crate) type Applied = Result<Outcome, Rejection>;
@@ -43,17 +44,8 @@ fn outcome(changed: bool, output: CommandOutput) -> Applied {
     if changed { applied(output) } else { unchanged(output) }
 }
 
-fn not_found(kind: &'static str, id: impl Into<String>) -> Rejection {
-    let id = id.into();
-    Rejection::NotFound { kind, id }
-}
-
-/// Refuses a `count` of `which` over `limit`.
-fn within(which: &str, count: usize, limit: usize) -> Result<(), Rejection> {
-    if count <= limit {
-        return Ok(());
-    }
-    Err(Rejection::LimitExceeded { which: which.into(), limit: limit as u64 })
+fn not_found(kind: &'static str, id: &str) -> Rejection {
+    Rejection::NotFound { kind, id: id.to_owned() }
 }
 
 impl Store<'_> {
@@ -71,19 +63,32 @@ impl Store<'_> {
             | C::RenewService { .. }
             | C::RenewRegistration { .. }
             | C::UpdateServiceHealth { .. } => self.apply_service(command),
-            C::CreatePipeline { .. }
-            | C::UpdatePipeline { .. }
-            | C::DeletePipeline { .. }
-            | C::EnablePipeline { .. }
-            | C::DisablePipeline { .. } => self.apply_pipeline(command),
-            C::SaveServiceCheckpoint { .. } | C::ReportSource { .. } => self.apply_source(command),
-            C::JoinGroup { .. }
-            | C::EnterGroup { .. }
-            | C::SpreadPartitions { .. }
-            | C::MovePartitions { .. }
-            | C::LeaveGroup { .. }
-            | C::AssignPartitions { .. }
-            | C::CommitGroupOffsets { .. } => self.apply_group(command),
+            C::CreatePipeline { pipeline_id, name, config } => self.create_pipeline(pipeline_id, name, config),
+            C::UpdatePipeline { pipeline_id, config, expected_version } => {
+                self.update_pipeline(&pipeline_id, config, expected_version)
+            }
+            C::DeletePipeline { pipeline_id } => self.delete_pipeline(&pipeline_id),
+            C::EnablePipeline { pipeline_id } => self.set_enabled(&pipeline_id, true),
+            C::DisablePipeline { pipeline_id } => self.set_enabled(&pipeline_id, false),
+            C::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } => {
+                self.save_checkpoint(service_id.into(), checkpoint_id.into(), data, source_offsets)
+            }
+            C::ReportSource { source_id, offsets, watermarks } => self.report_source(&source_id, &offsets, &watermarks),
+            C::JoinGroup { service_id, group_id, stage_id } => self.join(&service_id, &group_id, &stage_id),
+            C::EnterGroup { service_id, group_id, stage_id } => self.enter(&service_id, &group_id, &stage_id),
+            C::LeaveGroup { service_id, group_id } => self.leave_group(&group_id, &service_id),
+            C::AssignPartitions { group_id, assignments, generation } => {
+                self.assign_partitions(&group_id, assignments, generation)
+            }
+            C::SpreadPartitions { group_id, assignments, generation } => {
+                self.spread_partitions(&group_id, assignments, generation, Release::AnyRenewal)
+            }
+            C::MovePartitions { group_id, assignments, generation } => {
+                self.spread_partitions(&group_id, assignments, generation, Release::OnceTold)
+            }
+            C::CommitGroupOffsets { group_id, service_id, generation, offsets } => {
+                self.commit_group_offsets(&group_id, &service_id, generation, &offsets)
+            }
             C::RegisterSidecar { .. }
             | C::DeregisterSidecar { .. }
             | C::UpdateSidecarHeartbeat { .. }
@@ -91,7 +96,11 @@ impl Store<'_> {
             | C::RevokePipeline { .. } => self.apply_sidecar(command),
             C::ClaimEndpoint { sidecar_id, if_vacant } => self.claim_endpoint(&sidecar_id, if_vacant),
             C::ExpireLeases { sidecars, services } => self.expire(&sidecars, &services),
-            C::PlacePipeline { .. } | C::UpdatePool { .. } | C::DrainSidecar { .. } => self.apply_placement(command),
+            C::PlacePipeline { pipeline_id, placement, revision } => {
+                self.place_pipeline(&pipeline_id.into(), *placement, revision)
+            }
+            C::UpdatePool { pool_id, joined, left } => self.change_pool(&pool_id.into(), joined, &left),
+            C::DrainSidecar { sidecar_id, undo } => self.drain_sidecar(&sidecar_id, !undo),
             C::DeleteGroup { .. }
             | C::DeleteUnusedGroups { .. }
             | C::ResetGroupOffsets { .. }

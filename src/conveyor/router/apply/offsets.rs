@@ -5,32 +5,14 @@ use std::iter;
 
 use super::hash_indexes::Entry;
 use super::store::Store;
-use super::{Applied, CommandOutput, Rejection, applied, limits, outcome, unchanged, within};
+use super::{Applied, CommandOutput, Rejection, applied, at_most, limits, outcome, unchanged};
 use crate::router::state::SourceKey;
 use crate::router::{
-    Behind, Checkpoints, EventTime, GlobalWatermark, GrowOnlyMap, Offset, RouterCommand, ServiceCheckpoint,
-    SourcePartition, SourceWatermark, Watermark,
+    Behind, Checkpoints, EventTime, GlobalWatermark, GrowOnlyMap, Id, Offset, ServiceCheckpoint, SourcePartition,
+    SourceWatermark, Watermark,
 };
 
 impl Store<'_> {
-    pub(super) fn apply_source(&mut self, command: RouterCommand) -> Applied {
-        match command {
-            RouterCommand::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } => self
-                .save_checkpoint(ServiceCheckpoint {
-                    service_id: service_id.into(),
-                    checkpoint_id: checkpoint_id.into(),
-                    data,
-                    source_offsets,
-                    created_at_ms: self.state.clock.time_ms(),
-                    revision: self.state.clock.index,
-                }),
-            RouterCommand::ReportSource { source_id, offsets, watermarks } => {
-                self.report_source(&source_id, &offsets, &watermarks)
-            }
-            _ => unchanged(CommandOutput::None),
-        }
-    }
-
     pub(super) fn commit_source_offset(&mut self, source: &str, partition: u32, offset: u64, rewind: bool) -> Applied {
         let offsets = &self.state.checkpoints.source_offsets;
         room("source_offsets", offsets, source, iter::once(&partition))?;
@@ -124,7 +106,7 @@ impl Store<'_> {
         Ok((new, Some(global)))
     }
 
-    fn report_source(
+    pub(super) fn report_source(
         &mut self,
         source: &str,
         offsets: &BTreeMap<u32, u64>,
@@ -156,7 +138,17 @@ impl Store<'_> {
         outcome(changed, output)
     }
 
-    fn save_checkpoint(&mut self, new: ServiceCheckpoint) -> Applied {
+    pub(super) fn save_checkpoint(
+        &mut self,
+        service_id: Id,
+        checkpoint_id: Id,
+        data: Vec<u8>,
+        source_offsets: BTreeMap<String, BTreeMap<u32, u64>>,
+    ) -> Applied {
+        let created_at_ms = self.state.clock.time_ms();
+        let revision = self.state.clock.index;
+        let new = ServiceCheckpoint { service_id, checkpoint_id, data, source_offsets, created_at_ms, revision };
+
         let newest = &self.state.checkpoints.service_checkpoints;
         let old = newest.get(&*new.service_id);
         if let Some(old) = old
@@ -175,9 +167,8 @@ impl Store<'_> {
             return Err(Rejection::LimitExceeded { which: "checkpoints".into(), limit: limits::MAX_CHECKPOINTS });
         }
 
-        let output = CommandOutput::CheckpointSaved { created_at_ms: new.created_at_ms, revision: new.revision };
         self.put_checkpoint(new);
-        applied(output)
+        applied(CommandOutput::CheckpointSaved { created_at_ms, revision })
     }
 }
 
@@ -192,7 +183,7 @@ pub(super) fn room<'a, V>(
         return Ok(());
     }
     let new = partitions.filter(|each| !map.contains_key(&SourceKey(source, **each)));
-    within(which, map.len() + new.count(), limits::MAX_OFFSETS)
+    at_most(which, map.len() + new.count(), limits::MAX_OFFSETS)
 }
 
 impl Watermark {

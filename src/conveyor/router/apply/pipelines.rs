@@ -3,27 +3,12 @@
 use std::sync::Arc;
 
 use super::store::Store;
-use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within};
-use crate::router::{Id, PipelineState, Placement, RouterCommand, SidecarState};
+use super::{Applied, CommandOutput, Rejection, applied, at_most, limits, not_found, outcome, unchanged};
+use crate::router::{Id, PipelineState, Placement, SidecarState};
 use crate::state_machine::Cause;
 
 impl Store<'_> {
-    pub(super) fn apply_pipeline(&mut self, command: RouterCommand) -> Applied {
-        match command {
-            RouterCommand::CreatePipeline { pipeline_id, name, config } => {
-                self.create_pipeline(pipeline_id, name, config)
-            }
-            RouterCommand::UpdatePipeline { pipeline_id, config, expected_version } => {
-                self.update_pipeline(pipeline_id, config, expected_version)
-            }
-            RouterCommand::DeletePipeline { pipeline_id } => self.delete_pipeline(&pipeline_id),
-            RouterCommand::EnablePipeline { pipeline_id } => self.set_enabled(pipeline_id, true),
-            RouterCommand::DisablePipeline { pipeline_id } => self.set_enabled(pipeline_id, false),
-            _ => unchanged(CommandOutput::None),
-        }
-    }
-
-    fn create_pipeline(&mut self, id: String, name: String, config: Vec<u8>) -> Applied {
+    pub(super) fn create_pipeline(&mut self, id: String, name: String, config: Vec<u8>) -> Applied {
         let pipeline_id = Id::from(id);
         let name = if name.is_empty() { pipeline_id.clone() } else { Id::from(name) };
         if let Some(old) = self.state.pipelines.get(&*pipeline_id) {
@@ -34,7 +19,7 @@ impl Store<'_> {
                 Err(Rejection::AlreadyExists { version })
             };
         }
-        within("pipelines", self.state.pipelines.len() + 1, limits::MAX_PIPELINES)?;
+        at_most("pipelines", self.state.pipelines.len() + 1, limits::MAX_PIPELINES)?;
 
         let time_ms = self.state.clock.time_ms();
         self.put_pipeline(PipelineState {
@@ -50,10 +35,8 @@ impl Store<'_> {
         applied(CommandOutput::Pipeline { version: 1 })
     }
 
-    fn update_pipeline(&mut self, id: String, config: Vec<u8>, expected: Option<u64>) -> Applied {
-        let Some(old) = self.state.pipelines.get(id.as_str()).cloned() else {
-            return Err(not_found("pipeline", id));
-        };
+    pub(super) fn update_pipeline(&mut self, id: &str, config: Vec<u8>, expected: Option<u64>) -> Applied {
+        let old = self.state.pipelines.get(id).cloned().ok_or_else(|| not_found("pipeline", id))?;
 
         let current = old.version;
         // Before the version: a repeated update succeeds if the first one did.
@@ -75,10 +58,8 @@ impl Store<'_> {
         applied(CommandOutput::Pipeline { version })
     }
 
-    fn set_enabled(&mut self, id: String, enabled: bool) -> Applied {
-        let Some(old) = self.state.pipelines.get(id.as_str()).cloned() else {
-            return Err(not_found("pipeline", id));
-        };
+    pub(super) fn set_enabled(&mut self, id: &str, enabled: bool) -> Applied {
+        let old = self.state.pipelines.get(id).cloned().ok_or_else(|| not_found("pipeline", id))?;
         let output = CommandOutput::Pipeline { version: old.version };
         if old.enabled == enabled {
             return unchanged(output);
@@ -92,7 +73,7 @@ impl Store<'_> {
         applied(output)
     }
 
-    fn delete_pipeline(&mut self, id: &str) -> Applied {
+    pub(super) fn delete_pipeline(&mut self, id: &str) -> Applied {
         let gone = self.take_pipeline(id).is_some();
         let sidecars: Vec<Id> = self.state.indexes.sidecars_by_pipeline.of(id).cloned().collect();
         self.changes.set_cause(Cause::Cascade);

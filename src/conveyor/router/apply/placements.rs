@@ -4,45 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::store::Store;
-use super::{Applied, CommandOutput, Rejection, limits, not_found, outcome, unchanged, within};
+use super::{Applied, CommandOutput, Rejection, at_most, limits, not_found, outcome, unchanged};
 use crate::router::state::{Pairs, Placed, PoolMember, Tables};
-use crate::router::{Id, Placement, Replica, RouterCommand, RunnerState, SidecarState};
+use crate::router::{Id, Placement, Replica, RunnerState, SidecarState};
 use crate::state_machine::Cause;
 
 impl Store<'_> {
-    pub(super) fn apply_placement(&mut self, command: RouterCommand) -> Applied {
-        match command {
-            RouterCommand::PlacePipeline { pipeline_id, placement, revision } => {
-                self.place_pipeline(&pipeline_id.into(), *placement, revision)
-            }
-            RouterCommand::UpdatePool { pool_id, joined, left } => {
-                let pools = &self.state.coordination.pools;
-                if !pools.contains_key(pool_id.as_str()) {
-                    within("pools", pools.len() + 1, limits::MAX_SERVICES)?;
-                }
-                let left = left.iter().map(String::as_str);
-                let changed = self.update_pool(&pool_id.into(), joined, left);
-                outcome(changed, CommandOutput::None)
-            }
-            RouterCommand::DrainSidecar { sidecar_id, undo } => {
-                let Some(sidecar) = self.sidecar(&sidecar_id) else {
-                    return Err(not_found("sidecar", sidecar_id));
-                };
-                let changed = self.set_draining(&sidecar.sidecar_id, !undo);
-                if changed {
-                    // Watchers of the sidecar, the scheduler among them, hear of it by its revision.
-                    self.put_sidecar(SidecarState {
-                        revision: self.state.clock.index,
-                        ..SidecarState::clone(&sidecar)
-                    });
-                }
-                outcome(changed, CommandOutput::None)
-            }
-            _ => unchanged(CommandOutput::None),
+    pub(super) fn change_pool(&mut self, pool: &Id, joined: Vec<Replica>, left: &[String]) -> Applied {
+        let pools = &self.state.coordination.pools;
+        if !pools.contains_key(pool) {
+            at_most("pools", pools.len() + 1, limits::MAX_SERVICES)?;
         }
+        outcome(self.update_pool(pool, joined, left.iter().map(String::as_str)), CommandOutput::None)
     }
 
-    fn place_pipeline(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
+    pub(super) fn drain_sidecar(&mut self, id: &str, is_draining: bool) -> Applied {
+        let sidecar = self.sidecar(id).ok_or_else(|| not_found("sidecar", id))?;
+        let changed = self.set_draining(&sidecar.sidecar_id, is_draining);
+        if changed {
+            // Watchers of the sidecar, the scheduler among them, hear of it by its revision.
+            self.put_sidecar(SidecarState { revision: self.state.clock.index, ..SidecarState::clone(&sidecar) });
+        }
+        outcome(changed, CommandOutput::None)
+    }
+
+    pub(super) fn place_pipeline(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
         let placements = &self.state.coordination.placements;
         let old = placements.get(pipeline);
         let current = old.map_or(0, |old| old.revision);
@@ -55,7 +41,7 @@ impl Store<'_> {
 
         if old.is_none() {
             // The placement of a deleted pipeline stays until its sidecars have heard of that.
-            within("placements", placements.len() + 1, 2 * limits::MAX_PIPELINES)?;
+            at_most("placements", placements.len() + 1, 2 * limits::MAX_PIPELINES)?;
         }
         for runner in &placement.runners {
             let id = &runner.sidecar_id;

@@ -49,9 +49,7 @@ impl Store<'_> {
         generation: u64,
         rule: Release,
     ) -> Applied {
-        let Some(group) = self.state.groups.get(group_id).cloned() else {
-            return Err(not_found("group", group_id));
-        };
+        let group = self.state.groups.get(group_id).cloned().ok_or_else(|| not_found("group", group_id))?;
 
         let earlier = self.state.coordination.revocations.get(group_id);
         let is_held = |partition| !self.state.is_released_by(rule, &group, partition);

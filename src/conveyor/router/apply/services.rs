@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::store::Store;
-use super::{Applied, CommandOutput, applied, limits, not_found, outcome, unchanged, within};
+use super::{Applied, CommandOutput, applied, at_most, limits, not_found, outcome, unchanged};
 use crate::router::command::parse_health;
 use crate::router::state::REGISTRATION_LABEL;
 use crate::router::{Health, Id, Lease, Rejection, RouterCommand, RouterState, ServiceState};
@@ -35,7 +35,7 @@ impl Store<'_> {
                 let sidecars = &self.state.sidecars;
                 let stored = |id: String| match sidecars.get_key_value(id.as_str()) {
                     Some((stored, _)) => Ok(stored.clone()),
-                    None => Err(not_found("sidecar", id)),
+                    None => Err(not_found("sidecar", &id)),
                 };
                 let sidecar_id = sidecar_id.map(stored).transpose()?;
 
@@ -65,7 +65,7 @@ impl Store<'_> {
                     None => unchanged(CommandOutput::ServiceDeregistered { groups: Vec::new() }),
                 }
             }
-            RouterCommand::UpdateServiceHealth { service_id, health } => self.update_health(service_id, &health),
+            RouterCommand::UpdateServiceHealth { service_id, health } => self.update_health(&service_id, &health),
             RouterCommand::RenewService { service_id, health } => self.renew_and_report(&service_id, health.as_deref()),
             RouterCommand::RenewRegistration { service_id, registration_id, health, told } => {
                 self.renew_registration(&service_id, registration_id, health, &told)
@@ -76,7 +76,7 @@ impl Store<'_> {
 
     fn register_service(&mut self, new: ServiceState) -> Applied {
         let Some(old) = self.state.services.get(&*new.service_id).cloned() else {
-            within("services", self.state.services.len() + 1, limits::MAX_SERVICES)?;
+            at_most("services", self.state.services.len() + 1, limits::MAX_SERVICES)?;
             let output = CommandOutput::ServiceRegistered {
                 lease_ms: new.lease.lease_ms,
                 revision: new.revision,
@@ -112,9 +112,7 @@ impl Store<'_> {
 
     /// Renews a service's lease, and returns the one that it lives by.
     fn renewed_lease(&mut self, service_id: &str) -> Result<Lease, Rejection> {
-        let Some((own, sidecar)) = self.renew_service(service_id) else {
-            return Err(not_found("service", service_id));
-        };
+        let (own, sidecar) = self.renew_service(service_id).ok_or_else(|| not_found("service", service_id))?;
         let bound = sidecar.and_then(|id| self.state.sidecars.get(&*id));
         Ok(bound.map_or(own, |sidecar| sidecar.lease))
     }
@@ -156,13 +154,10 @@ impl Store<'_> {
         applied(CommandOutput::LeaseRenewed { lease_ms: lease.lease_ms, expires_at_ms: lease.expires_at_ms() })
     }
 
-    fn update_health(&mut self, service_id: String, health: &str) -> Applied {
+    fn update_health(&mut self, service_id: &str, health: &str) -> Applied {
         let health = parse_health(health)?;
-        match self.set_health(&service_id, health) {
-            None => Err(not_found("service", service_id)),
-            Some(previous) if previous == health => unchanged(CommandOutput::Health { previous }),
-            Some(previous) => applied(CommandOutput::Health { previous }),
-        }
+        let previous = self.set_health(service_id, health).ok_or_else(|| not_found("service", service_id))?;
+        outcome(previous != health, CommandOutput::Health { previous })
     }
 
     /// Sets a service's health. Returns the previous one, or `None` if there is no such service.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::store::Store;
-use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, unchanged, within};
+use super::{Applied, CommandOutput, Rejection, applied, at_most, limits, not_found, unchanged};
 use crate::router::command::parse_health;
 use crate::router::{
     Assignment, Deregistered, Health, Id, LocalService, OrderedMap, RouterCommand, SidecarPipeline, SidecarService,
@@ -34,10 +34,10 @@ impl Store<'_> {
             }
             RouterCommand::DeregisterSidecar { sidecar_id } => self.deregister_sidecar(&sidecar_id),
             RouterCommand::UpdateSidecarHeartbeat { sidecar_id, timestamp, health } => {
-                self.heartbeat(sidecar_id, timestamp, &health)
+                self.heartbeat(&sidecar_id, timestamp, &health)
             }
             RouterCommand::AssignPipeline { pipeline_id, sidecar_id, stages } => {
-                self.assign_pipeline(pipeline_id, sidecar_id, stages)
+                self.assign_pipeline(pipeline_id, &sidecar_id, stages)
             }
             RouterCommand::RevokePipeline { pipeline_id, sidecar_id } => {
                 self.revoke_pipeline(&pipeline_id, &sidecar_id)
@@ -48,7 +48,7 @@ impl Store<'_> {
 
     fn register_sidecar(&mut self, new: SidecarState) -> Applied {
         let Some(old) = self.sidecar(&new.sidecar_id) else {
-            within("sidecars", self.state.sidecars.len() + 1, limits::MAX_SIDECARS)?;
+            at_most("sidecars", self.state.sidecars.len() + 1, limits::MAX_SIDECARS)?;
             let output = registered(&new, Vec::new());
             self.put_sidecar(new);
             return applied(output);
@@ -135,20 +135,19 @@ impl Store<'_> {
         users
     }
 
-    fn heartbeat(&mut self, id: String, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
+    fn heartbeat(&mut self, id: &str, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
         let health: Result<BTreeMap<&str, Health>, Rejection> =
             health.iter().map(|(name, word)| Ok((name.as_str(), parse_health(word)?))).collect();
         let health = health?;
-        let Some((lease, assignments_revision)) = self.renew_sidecar(&id, Some(timestamp)) else {
-            return Err(not_found("sidecar", id));
-        };
-        self.count_heartbeat(&id);
-        let bound: Vec<Id> = self.state.indexes.services_by_sidecar.of(&id).cloned().collect();
+        let (lease, assignments_revision) =
+            self.renew_sidecar(id, Some(timestamp)).ok_or_else(|| not_found("sidecar", id))?;
+        self.count_heartbeat(id);
+        let bound: Vec<Id> = self.state.indexes.services_by_sidecar.of(id).cloned().collect();
         for service in &bound {
             self.renew_service(service);
         }
         if !health.is_empty() {
-            self.apply_health(&id, &bound, &health);
+            self.apply_health(id, &bound, &health);
         }
         applied(CommandOutput::Heartbeat { expires_at_ms: lease.expires_at_ms(), assignments_revision })
     }
@@ -179,10 +178,8 @@ impl Store<'_> {
         }
     }
 
-    fn assign_pipeline(&mut self, pipeline_id: String, sidecar_id: String, stages: Vec<StageAssignment>) -> Applied {
-        let Some(sidecar) = self.sidecar(&sidecar_id) else {
-            return Err(not_found("sidecar", sidecar_id));
-        };
+    fn assign_pipeline(&mut self, pipeline_id: String, sidecar_id: &str, stages: Vec<StageAssignment>) -> Applied {
+        let sidecar = self.sidecar(sidecar_id).ok_or_else(|| not_found("sidecar", sidecar_id))?;
         let mut seen = BTreeSet::new();
         if let Some(twice) = stages.iter().find(|stage| !seen.insert(&stage.stage_id)) {
             return Err(Rejection::Duplicate { kind: "stage", id: twice.stage_id.clone() });
@@ -201,7 +198,7 @@ impl Store<'_> {
         let pipeline_id = stored.map_or_else(|| pipeline_id.into(), |(id, _)| id.clone());
         let assignment = Assignment { pipeline_id: pipeline_id.clone(), stages, revision };
         new.assignments.insert(pipeline_id.clone(), Arc::new(assignment));
-        within("assignments", new.assignments.len(), limits::MAX_ASSIGNMENTS)?;
+        at_most("assignments", new.assignments.len(), limits::MAX_ASSIGNMENTS)?;
         new.assignments_revision = revision;
 
         self.take_placement(&pipeline_id);

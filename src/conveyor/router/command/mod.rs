@@ -13,7 +13,7 @@ pub(crate) use codec::{decode, encode, frequent};
 pub(crate) use frequent::FrequentCommand;
 pub use placement::{PlacedSource, PlacedStage, Placement, Replica, Runner, RunnerState, Wait};
 pub(crate) use table::NAMES;
-pub(crate) use validate::parse_health;
+pub(crate) use validate::{at_most, parse_health};
 
 use std::collections::BTreeMap;
 

@@ -22,7 +22,8 @@ fn invalid(field: &str, why: impl Into<String>) -> Check {
     Err(Rejection::Invalid { field: field.into(), why: why.into() })
 }
 
-fn at_most(which: &str, count: usize, limit: usize) -> Check {
+/// Refuses a `count` of `which` over `limit`.
+pub(crate) fn at_most(which: &str, count: usize, limit: usize) -> Check {
     if count <= limit {
         return Ok(());
     }
