@@ -25,6 +25,11 @@ impl RouterState {
         self.records.wrapping_add(clock)
     }
 
+    /// Replaces a record's hash in the digest; 0 stands for no record.
+    pub(super) fn exchange(&mut self, gone: u128, new: u128) {
+        self.records = self.records.wrapping_sub(gone).wrapping_add(new);
+    }
+
     /// The sum over all records, computed from scratch.
     pub(super) fn hash_records(&self) -> u128 {
         let mut sum = 0_u128;

@@ -41,14 +41,8 @@ impl Store<'_> {
     }
 
     fn set_holder(&mut self, address: &Id, new: Option<&Id>) {
-        let holders = &mut self.coordination().endpoint_holders;
-        let old = match new {
-            Some(new) => holders.insert(address.clone(), new.clone()),
-            None => holders.remove(address),
-        };
+        let old = self.coordination().endpoint_holders.set(address, new.cloned());
         let mut hash = |holder: &Id| self.hasher.endpoint_holder(address, holder);
-        let gone = old.as_ref().map_or(0, &mut hash);
-        let new = new.map_or(0, &mut hash);
-        self.exchange(gone, new);
+        self.state.exchange(old.as_ref().map_or(0, &mut hash), new.map_or(0, &mut hash));
     }
 }

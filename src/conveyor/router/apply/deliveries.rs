@@ -19,15 +19,10 @@ impl Store<'_> {
         }
 
         let mut hash = |count| self.hasher.delivery(sidecar, pipeline, count);
-        let gone = old.map_or(0, &mut hash);
-        let new = heartbeats.map_or(0, &mut hash);
-        self.exchange(gone, new);
+        self.state.exchange(old.map_or(0, &mut hash), heartbeats.map_or(0, &mut hash));
 
         let mut delivery = self.take_delivery(sidecar).unwrap_or_default();
-        match heartbeats {
-            Some(count) => delivery.pipelines.insert(pipeline.clone(), count),
-            None => delivery.pipelines.remove(pipeline),
-        };
+        delivery.pipelines.set(pipeline, heartbeats);
         self.put_delivery(sidecar, delivery);
 
         let is_open = |count: Option<u8>| count.is_some_and(|count| count < CONFIRMED);
@@ -92,15 +87,13 @@ impl Store<'_> {
 
     fn take_delivery(&mut self, sidecar: &str) -> Option<Delivery> {
         let delivery = self.coordination().deliveries.remove(sidecar)?;
-        let gone = self.hasher.delivery_term(sidecar, delivery.term);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.delivery_term(sidecar, delivery.term), 0);
         Some(delivery)
     }
 
     fn put_delivery(&mut self, sidecar: &Id, delivery: Delivery) {
         if !delivery.pipelines.is_empty() {
-            let new = self.hasher.delivery_term(sidecar, delivery.term);
-            self.exchange(0, new);
+            self.state.exchange(0, self.hasher.delivery_term(sidecar, delivery.term));
             self.coordination().deliveries.insert(sidecar.clone(), delivery);
         }
     }

@@ -125,13 +125,11 @@ impl Store<'_> {
     fn use_level(&mut self, level: u32) {
         if level >= 2 && !self.state.coordination.uses_level2 {
             self.coordination().uses_level2 = true;
-            let hash = self.hasher.level2();
-            self.exchange(0, hash);
+            self.state.exchange(0, self.hasher.level2());
         }
         if level >= 3 && !self.state.coordination.uses_level3 {
             self.coordination().uses_level3 = true;
-            let hash = self.hasher.level3();
-            self.exchange(0, hash);
+            self.state.exchange(0, self.hasher.level3());
         }
     }
 

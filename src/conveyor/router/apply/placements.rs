@@ -60,8 +60,7 @@ impl Store<'_> {
         holders.extend(self.state.coordination.holders(&placement).cloned());
         let placed = Arc::new(Placed { placement, revision: self.state.clock.index });
         if placed.placement != Placement::default() {
-            let new = self.hasher.placement(pipeline, &placed);
-            self.exchange(0, new);
+            self.state.exchange(0, self.hasher.placement(pipeline, &placed));
             let records = self.coordination();
             records.indexes.placement(pipeline, &placed.placement, Pairs::add);
             records.placements.insert(pipeline.clone(), Arc::clone(&placed));
@@ -74,8 +73,7 @@ impl Store<'_> {
         let Some((pipeline, placed)) = self.placed(pipeline) else {
             return;
         };
-        let gone = self.hasher.placement(&pipeline, &placed);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.placement(&pipeline, &placed), 0);
         let records = self.coordination();
         records.placements.remove(&pipeline);
         records.indexes.placement(&pipeline, &placed.placement, Pairs::take);
@@ -158,10 +156,7 @@ impl Store<'_> {
     fn set_member(&mut self, pool: &Id, sidecar: &Id, new: Option<PoolMember>) {
         let records = self.coordination();
         let mut members = records.pools.remove(pool).unwrap_or_default();
-        let old = match new.clone() {
-            Some(new) => members.insert(sidecar.clone(), new),
-            None => members.remove(sidecar),
-        };
+        let old = members.set(sidecar, new.clone());
         if !members.is_empty() {
             records.pools.insert(pool.clone(), members);
         }
@@ -173,9 +168,7 @@ impl Store<'_> {
         }
 
         let mut hash = |member| self.hasher.pool_member(pool, sidecar, &member);
-        let gone = old.map_or(0, &mut hash);
-        let new = new.map_or(0, &mut hash);
-        self.exchange(gone, new);
+        self.state.exchange(old.map_or(0, &mut hash), new.map_or(0, &mut hash));
     }
 
     /// Takes a sidecar out of all placements and pools: it is gone, or what they say of its services is outdated.
@@ -205,10 +198,10 @@ impl Store<'_> {
         let hash = self.hasher.draining(sidecar);
         if is_draining {
             self.coordination().draining.insert(sidecar.clone(), ());
-            self.exchange(0, hash);
+            self.state.exchange(0, hash);
         } else {
             self.coordination().draining.remove(sidecar);
-            self.exchange(hash, 0);
+            self.state.exchange(hash, 0);
         }
         true
     }

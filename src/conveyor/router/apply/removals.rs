@@ -76,8 +76,7 @@ impl Store<'_> {
         self.delete_group_offsets(id, None, None);
         self.state.groups.remove(id);
         self.hash_indexes.groups.forget(id);
-        let gone = self.hasher.group(group);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.group(group), 0);
         self.changes.delete(StateKey::Group((&**id).into()));
 
         let bucket = bucket(id);
@@ -86,7 +85,7 @@ impl Store<'_> {
         self.coordination().retired.insert(bucket, generation);
         let gone = old.map_or(0, |old| self.hasher.retired(bucket, old));
         let new = self.hasher.retired(bucket, generation);
-        self.exchange(gone, new);
+        self.state.exchange(gone, new);
         true
     }
 
@@ -113,8 +112,7 @@ impl Store<'_> {
             let key = GroupKey(group, source, *partition);
             self.state.checkpoints.group_offsets.remove(&key);
             self.hash_indexes.group_offsets.forget(&key);
-            let gone = self.hasher.group_offset(&key).offset(*offset);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.group_offset(&key).offset(*offset), 0);
             let key = StateKey::GroupOffset(group.into(), (&**source).into(), *partition);
             self.changes.delete(key);
         }
@@ -127,8 +125,7 @@ impl Store<'_> {
             let key = SourceKey(source, partition);
             self.state.checkpoints.source_offsets.remove(&key);
             self.hash_indexes.source_offsets.forget(&key);
-            let gone = self.hasher.source_offset(source, partition).offset(offset);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.source_offset(source, partition).offset(offset), 0);
             self.changes.delete(StateKey::SourceOffset(source.into(), partition));
         }
         !found.is_empty()
@@ -162,7 +159,7 @@ impl Store<'_> {
             };
             let slowest = &mut self.state.indexes.slowest;
             self.hash_indexes.remove_watermark(entry.owner, partition, &old, slowest);
-            self.exchange(entry.key_digest.watermark(&old), 0);
+            self.state.exchange(entry.key_digest.watermark(&old), 0);
             self.changes.delete(StateKey::Watermark(source.into(), partition));
         }
         !found.is_empty()
@@ -173,8 +170,7 @@ impl Store<'_> {
             return false;
         };
         self.state.checkpoint_bytes -= old.size();
-        let gone = self.hasher.checkpoint(&old);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.checkpoint(&old), 0);
         self.changes.delete(StateKey::Checkpoint(service.into()));
         self.set_checkpoint_name(&old.service_id, None);
         self.set_checkpoint_namespace(&old.service_id, None);
@@ -183,30 +179,22 @@ impl Store<'_> {
 
     /// Remembers or forgets the namespace of a removed service, which keeps its checkpoint from other namespaces.
     pub(super) fn set_checkpoint_namespace(&mut self, service: &Id, namespace: Option<Id>) {
-        let namespaces = &mut self.coordination().checkpoint_namespaces;
-        let old = match namespace.clone() {
-            Some(namespace) => namespaces.insert(service.clone(), namespace),
-            None => namespaces.remove(service),
-        };
+        let old = self.coordination().checkpoint_namespaces.set(service, namespace.clone());
         let mut hash = |namespace: Id| self.hasher.checkpoint_namespace(service, &namespace);
-        let gone = old.map_or(0, &mut hash);
-        let new = namespace.map_or(0, &mut hash);
-        self.exchange(gone, new);
+        self.state.exchange(old.map_or(0, &mut hash), namespace.map_or(0, &mut hash));
     }
 
     /// Remembers or forgets the name of a removed service, by which its pipeline finds its checkpoint.
     pub(super) fn set_checkpoint_name(&mut self, service: &Id, name: Option<&Id>) {
         if let Some(old) = self.coordination().checkpoint_names.remove(service) {
             self.coordination().indexes.checkpoints_by_name.take(&old, service);
-            let gone = self.hasher.checkpoint_name(service, &old);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.checkpoint_name(service, &old), 0);
         }
         if let Some(name) = name {
             let records = self.coordination();
             records.checkpoint_names.insert(service.clone(), name.clone());
             records.indexes.checkpoints_by_name.add(name, service);
-            let new = self.hasher.checkpoint_name(service, name);
-            self.exchange(0, new);
+            self.state.exchange(0, self.hasher.checkpoint_name(service, name));
         }
     }
 }

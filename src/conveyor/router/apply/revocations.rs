@@ -113,12 +113,10 @@ impl Store<'_> {
 
     fn set_revocations(&mut self, group: &Id, revoked: BTreeMap<u32, Micros>) {
         if let Some(old) = self.coordination().revocations.remove(group) {
-            let gone = self.hasher.revocations(group, &old);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.revocations(group, &old), 0);
         }
         if !revoked.is_empty() {
-            let new = self.hasher.revocations(group, &revoked);
-            self.exchange(0, new);
+            self.state.exchange(0, self.hasher.revocations(group, &revoked));
             self.coordination().revocations.insert(group.clone(), Arc::new(revoked));
         }
     }

@@ -25,12 +25,6 @@ pub(crate) struct Store<'a> {
 }
 
 impl Store<'_> {
-    /// Replaces a record's hash in the digest; 0 stands for no record.
-    pub(super) fn exchange(&mut self, gone: u128, new: u128) {
-        let records = &mut self.state.records;
-        *records = records.wrapping_sub(gone).wrapping_add(new);
-    }
-
     pub(super) fn coordination(&mut self) -> &mut Coordination {
         Arc::make_mut(&mut self.state.coordination)
     }
@@ -46,16 +40,13 @@ impl Store<'_> {
         } else {
             self.changes.renew(&*new)
         }
-        let gone = old.map_or(0, |old| self.hasher.service(old));
-        let added = self.hasher.service(&new);
-        self.exchange(gone, added);
+        self.state.exchange(old.map_or(0, |old| self.hasher.service(old)), self.hasher.service(&new));
         self.state.indexes.replace_service(old, &new);
     }
 
     pub(super) fn take_service(&mut self, id: &str) -> Option<Arc<ServiceState>> {
         let service = self.state.services.remove(id)?;
-        let gone = self.hasher.service(&service);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.service(&service), 0);
         self.state.indexes.service(&service, Pairs::take);
         self.changes.delete(StateKey::Service(id.into()));
         if self.state.coordination.uses_level2 && self.state.checkpoints.service_checkpoints.contains_key(id) {
@@ -85,9 +76,7 @@ impl Store<'_> {
         let sidecar = service.sidecar_id.clone();
         self.changes.renew(service);
         let record = self.hasher.service_lease(id);
-        let gone = record.lease(&before);
-        let new = record.lease(&lease);
-        self.exchange(gone, new);
+        self.state.exchange(record.lease(&before), record.lease(&lease));
         Some((lease, sidecar))
     }
 
@@ -107,7 +96,7 @@ impl Store<'_> {
         let record = self.hasher.sidecar_lease(id);
         let gone = record.sidecar_lease(&before.0, before.1);
         let new = record.sidecar_lease(&lease, timestamp);
-        self.exchange(gone, new);
+        self.state.exchange(gone, new);
         Some((lease, revision))
     }
 
@@ -129,7 +118,7 @@ impl Store<'_> {
     fn exchange_sidecar(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) {
         let gone = old.map_or(0, |sidecar| self.hasher.sidecar(sidecar));
         let added = new.map_or(0, |sidecar| self.hasher.sidecar(sidecar));
-        self.exchange(gone, added);
+        self.state.exchange(gone, added);
         let deadline_us = new.and_then(|sidecar| sidecar.lease.deadline_us());
         self.note_lease(deadline_us, false, id);
         self.exchange_endpoint(id, old.map(|sidecar| &sidecar.endpoint), new.map(|sidecar| &sidecar.endpoint));
@@ -182,24 +171,19 @@ impl Store<'_> {
 
         let gone = self.hasher.sidecar(sidecar);
         sidecar.assignments_revision = self.state.clock.index;
-        let old = match new.clone() {
-            Some(new) => sidecar.assignments.insert(pipeline.clone(), new),
-            None => sidecar.assignments.remove(pipeline),
-        };
+        let old = sidecar.assignments.set(pipeline, new.clone());
         let added = self.hasher.sidecar(sidecar);
 
-        self.exchange(gone, added);
+        self.state.exchange(gone, added);
         self.exchange_assignment(id, pipeline, old.as_deref(), new.as_deref());
     }
 
     fn exchange_assignment(&mut self, id: &Id, pipeline: &Id, old: Option<&Assignment>, new: Option<&Assignment>) {
         if let Some(old) = old {
-            let gone = self.hasher.assignment(id, old);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.assignment(id, old), 0);
         }
         if let Some(new) = new {
-            let added = self.hasher.assignment(id, new);
-            self.exchange(0, added);
+            self.state.exchange(0, self.hasher.assignment(id, new));
             self.changes.put_record(&(id, new));
         } else {
             let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
@@ -230,8 +214,7 @@ impl Store<'_> {
         let after = names(new);
 
         for name in before.difference(&after) {
-            let gone = self.hasher.location(name, id);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.location(name, id), 0);
             self.changes.delete(StateKey::Location((&**name).into(), (&**id).into()));
             let locations = &mut self.state.service_locations;
             let Some(sidecars) = locations.get_mut(&**name) else {
@@ -244,8 +227,7 @@ impl Store<'_> {
         }
 
         for name in after.difference(&before) {
-            let new = self.hasher.location(name, id);
-            self.exchange(0, new);
+            self.state.exchange(0, self.hasher.location(name, id));
             self.changes.put_record(&(name, id));
             add_location(&mut self.state.service_locations, name, id);
         }
@@ -257,13 +239,12 @@ impl Store<'_> {
         let id = pipeline.pipeline_id.clone();
         let old = self.state.pipelines.insert(id, Arc::new(pipeline));
         let gone = old.map_or(0, |old| self.hasher.pipeline(&old));
-        self.exchange(gone, new);
+        self.state.exchange(gone, new);
     }
 
     pub(super) fn take_pipeline(&mut self, id: &str) -> Option<Arc<PipelineState>> {
         let old = self.state.pipelines.remove(id)?;
-        let gone = self.hasher.pipeline(&old);
-        self.exchange(gone, 0);
+        self.state.exchange(self.hasher.pipeline(&old), 0);
         self.changes.delete(StateKey::Pipeline(id.into()));
         Some(old)
     }
@@ -275,20 +256,16 @@ impl Store<'_> {
         self.hash_indexes.put_group(&new);
         let old = self.state.groups.insert(id.clone(), new.clone());
 
-        let gone = old.as_ref().map_or(0, |old| self.hasher.group(old));
-        let added = self.hasher.group(&new);
-        self.exchange(gone, added);
+        self.state.exchange(old.as_ref().map_or(0, |old| self.hasher.group(old)), self.hasher.group(&new));
 
         let none = OrderedMap::new();
         let before = old.as_ref().map_or(&none, |old| &old.members);
         for (member, partitions) in changed(before, &new.members) {
-            let gone = self.hasher.member(&id, member, partitions);
-            self.exchange(gone, 0);
+            self.state.exchange(self.hasher.member(&id, member, partitions), 0);
             self.state.indexes.memberships.take(member, &id);
         }
         for (member, partitions) in changed(&new.members, before) {
-            let added = self.hasher.member(&id, member, partitions);
-            self.exchange(0, added);
+            self.state.exchange(0, self.hasher.member(&id, member, partitions));
             self.state.indexes.memberships.add(member, &id);
         }
 
@@ -306,7 +283,7 @@ impl Store<'_> {
         let old = newest.insert(id, Arc::new(checkpoint));
         let gone = old.as_ref().map_or(0, |old| self.hasher.checkpoint(old));
         self.state.checkpoint_bytes -= old.map_or(0, |old| old.size());
-        self.exchange(gone, new);
+        self.state.exchange(gone, new);
     }
 
     pub(super) fn new_source_offset(&mut self, source: &str, partition: u32, value: Offset) {
@@ -332,7 +309,7 @@ impl Store<'_> {
     /// Takes over an offset's change from `old`, if it is not new, to `new`.
     pub(super) fn exchange_offset(&mut self, entry: Entry, old: Option<Offset>, new: Offset) {
         let gone = old.map_or(0, |old| entry.key_digest.offset(old));
-        self.exchange(gone, entry.key_digest.offset(new));
+        self.state.exchange(gone, entry.key_digest.offset(new));
         let keys = &self.hash_indexes.progress_keys;
         self.changes.put_offset(keys, entry.feed_number, new);
     }
@@ -356,7 +333,7 @@ impl Store<'_> {
         new: &Watermark,
     ) -> GlobalWatermark {
         let gone = old.map_or(0, |old| entry.key_digest.watermark(old));
-        self.exchange(gone, entry.key_digest.watermark(new));
+        self.state.exchange(gone, entry.key_digest.watermark(new));
         let keys = &self.hash_indexes.progress_keys;
         self.changes.put_watermark(keys, entry.feed_number, new);
         let slowest = &mut self.state.indexes.slowest;

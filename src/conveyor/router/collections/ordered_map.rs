@@ -81,6 +81,14 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
     pub(crate) fn remove<Q: Comparable<K> + ?Sized>(&mut self, key: &Q) -> Option<V> {
         self.0.remove(key)
     }
+
+    /// Inserts a value, or removes the key for `None`. Returns the earlier value.
+    pub(crate) fn set(&mut self, key: &K, value: Option<V>) -> Option<V> {
+        match value {
+            Some(value) => self.insert(key.clone(), value),
+            None => self.remove(key),
+        }
+    }
 }
 
 impl<K, V> Clone for OrderedMap<K, V> {
