@@ -11,6 +11,8 @@ use crate::proto;
 use crate::proto::fields::FieldWriter;
 use crate::proto::stage_target::{Local, Remote, Target};
 
+const MISSING: &str = "a field is missing";
+
 /// A value with a protobuf form.
 pub(super) trait ToProto<P> {
     fn to_proto(&self) -> P;
@@ -49,15 +51,15 @@ values! {
     BTreeMap<String, String>, BTreeMap<String, String>: |map| map.clone(), |map| map;
     // A lease that is not stated is the default, not none.
     u32, Option<u32>: |lease_ms| Some(*lease_ms), |lease_ms| lease_ms.unwrap_or(DEFAULT_LEASE_MS);
-    u64, Option<u64>: |number| Some(*number);
-    bool, Option<bool>: |flag| Some(*flag);
+    u64, Option<u64>: |number| Some(*number), |number| number.ok_or(MISSING)?;
+    bool, Option<bool>: |flag| Some(*flag), |flag| flag.ok_or(MISSING)?;
 
     Id, String: |id| id.into(), |text| text.into();
     Arc<[u8]>, Vec<u8>: |bytes| bytes.to_vec(), |bytes| bytes.into();
     Arc<BTreeMap<String, String>>, BTreeMap<String, String>: |map| (**map).clone(), |map| map.into();
     Health, String: |health| health.to_string(),
         |word| word.parse().map_err(|error: ParseHealthError| format!("health {error}"))?;
-    Health, Option<String>: |health| Some(health.to_string());
+    Health, Option<String>: |health| Some(health.to_string()), |word| Health::from_proto(word.ok_or(MISSING)?)?;
     Lease, Option<proto::Lease>: |lease| Some((*lease).into()),
         |lease| lease.ok_or("a record without its lease")?.into();
     RunnerState, String: |state| state.as_str().to_owned(), |word| {
@@ -67,8 +69,8 @@ values! {
     Box<Placement>, Option<proto::Placement>: |placement| Some((&**placement).into()),
         |placement| Box::new(Placement::from_proto(placement.unwrap_or_default())?);
     EventTime, proto::EventTime: |time| (*time).into(), |time| time.into();
-    GlobalWatermark, proto::PartitionWatermark: |watermark| (*watermark).into();
-    GlobalWatermark, Option<proto::PartitionWatermark>: |watermark| Some((*watermark).into());
+    GlobalWatermark, Option<proto::PartitionWatermark>: |watermark| Some(watermark.into()),
+        |watermark| GlobalWatermark::from_proto(watermark.ok_or(MISSING)?)?;
     LocalService, proto::LocalService: |service| service.clone().into(), |service| service.into();
     StageAssignment, proto::StageAssignment: |stage| stage.clone().into(), |stage| stage.into();
 
@@ -159,6 +161,7 @@ macro_rules! messages {
 
 messages! {
     SourceWatermark, SourceWatermark { position event_time } {}
+    GlobalWatermark, PartitionWatermark { partition position event_time } {}
     ServiceState, ServiceRecord {
         service_id service_type endpoint service_name labels group_id sidecar_id health registered_at_ms revision
     } { lease }
@@ -283,16 +286,6 @@ impl From<Lease> for proto::Lease {
 impl From<proto::Lease> for Lease {
     fn from(lease: proto::Lease) -> Self {
         Self { lease_ms: lease.lease_ms, last_heartbeat_ms: lease.last_heartbeat_ms, renewed_us: lease.renewed_us }
-    }
-}
-
-impl From<GlobalWatermark> for proto::PartitionWatermark {
-    fn from(watermark: GlobalWatermark) -> Self {
-        Self {
-            partition: watermark.partition,
-            position: watermark.position,
-            event_time: watermark.event_time.to_proto(),
-        }
     }
 }
 

@@ -1,15 +1,12 @@
 //! A response in protobuf, for the follower that forwarded the command.
 //!
-//! An output that is not listed here is not sent. The follower then takes its own, as it does with a response of a
-//! newer release that it cannot read.
+//! A follower that cannot read the response of a newer release takes its own.
 
 use prost::Message;
 
-use super::{CommandOutput, Deregistered, KINDS, Outcome, Rejection, RouterResponse};
+use super::{CommandOutput, KINDS, Outcome, Rejection, RouterResponse};
+use crate::proto::Answer;
 use crate::proto::fields::FieldWriter;
-use crate::proto::{Answer, PartitionWatermark};
-use crate::router::GlobalWatermark;
-use crate::router::messages::FromProto;
 
 #[derive(Clone, PartialEq, Message)]
 struct PeerResponse {
@@ -23,7 +20,7 @@ struct PeerResponse {
     duplicate: bool,
     #[prost(bool, tag = "5")]
     unchanged: bool,
-    /// The variant of the output, by its number in `outputs!`.
+    /// The variant of the output, by its [number](CommandOutput::number).
     #[prost(uint32, tag = "6")]
     output: u32,
     #[prost(message, optional, tag = "7")]
@@ -58,7 +55,7 @@ impl RouterResponse {
 
         match &self.outcome {
             Outcome::Applied(output) | Outcome::Unchanged(output) => {
-                fields.number(6, output_number(output)?.into()).message(7, |answer| output.write(answer.0))
+                fields.number(6, output.number().into()).message(7, |answer| output.write(answer.0))
             }
             Outcome::Rejected(rejection) => fields.message(8, |message| {
                 PeerRejection::new(rejection).encode_raw(message.0);
@@ -71,8 +68,8 @@ impl RouterResponse {
     pub(crate) fn from_peer(bytes: &[u8]) -> Option<Self> {
         let message = PeerResponse::decode(bytes).ok()?;
         let outcome = match (message.answer, message.unchanged) {
-            (Some(answer), false) => Outcome::Applied(output(message.output, answer)?),
-            (Some(answer), true) => Outcome::Unchanged(output(message.output, answer)?),
+            (Some(answer), false) => Outcome::Applied(CommandOutput::read(message.output, answer)?),
+            (Some(answer), true) => Outcome::Unchanged(CommandOutput::read(message.output, answer)?),
             (None, _) => Outcome::Rejected(message.rejection?.into_rejection()?),
         };
         Some(Self {
@@ -83,74 +80,6 @@ impl RouterResponse {
             outcome,
         })
     }
-}
-
-/// Each line has the number of a variant on the wire, and reads the variant from the answer.
-macro_rules! outputs {
-    (|$answer:ident| $($number:literal $name:ident $fields:tt)*) => {
-        fn output_number(output: &CommandOutput) -> Option<u32> {
-            #[allow(unreachable_patterns, reason = "the table need not have every output")]
-            match output {
-                $(CommandOutput::$name { .. } => Some($number),)*
-                _ => None,
-            }
-        }
-
-        fn output(number: u32, $answer: Answer) -> Option<CommandOutput> {
-            match number {
-                $($number => Some(CommandOutput::$name $fields),)*
-                _ => None,
-            }
-        }
-    };
-}
-
-outputs! { |answer|
-    1 None {}
-    2 ServiceRegistered { lease_ms: answer.lease_ms?, revision: answer.revision?, replaced: answer.replaced? }
-    3 ServiceDeregistered { groups: read(answer.groups)? }
-    4 LeaseRenewed { lease_ms: answer.lease_ms?, expires_at_ms: answer.expires_at_ms }
-    5 Health { previous: read(answer.previous_health?)? }
-    6 Pipeline { version: answer.version? }
-    7 PipelineDeleted { sidecars: read(answer.sidecars)? }
-    8 Offset { current: answer.current? }
-    9 Watermark { own: watermark(answer.watermark?), global: watermark(answer.global_watermark?) }
-    10 CheckpointSaved { created_at_ms: answer.created_at_ms?, revision: answer.revision? }
-    11 GroupJoined { generation: answer.generation?, members: read(answer.members)?, partitions: answer.partitions }
-    12 Generation { generation: answer.generation? }
-    13 SidecarRegistered {
-        lease_ms: answer.lease_ms?, revision: answer.revision?,
-        assignments: read(answer.pipelines)?, dropped: read(answer.dropped)?
-    }
-    14 SidecarDeregistered (deregistered(answer)?)
-    15 Heartbeat { expires_at_ms: answer.expires_at_ms, assignments_revision: answer.assignments_revision? }
-    16 PipelineAssigned { revision: answer.revision?, unknown_targets: read(answer.unknown_targets)? }
-    17 PipelineRevoked { revision: answer.revision? }
-    18 GroupOffsets { behind: read(answer.behind)? }
-    19 SourceReported { behind: read(answer.behind)?, global: answer.global_watermark.map(watermark) }
-    20 Expired { sidecars: read(answer.sidecars)?, services: read(answer.services)? }
-    21 ServiceRenewed { lease_ms: answer.lease_ms?, groups: read(answer.groups)?, revision: answer.revision? }
-}
-
-fn read<P, T: FromProto<P>>(message: P) -> Option<T> {
-    T::from_proto(message).ok()
-}
-
-fn watermark(message: PartitionWatermark) -> GlobalWatermark {
-    GlobalWatermark {
-        partition: message.partition,
-        position: message.position,
-        event_time: message.event_time.map(Into::into),
-    }
-}
-
-fn deregistered(answer: Answer) -> Option<Box<Deregistered>> {
-    Some(Box::new(Deregistered {
-        services: read(answer.services)?,
-        groups: read(answer.groups)?,
-        pipelines: read(answer.pipelines)?,
-        remote_users: read(answer.remote_users)?,
-    }))
 }
 
 impl PeerRejection {

@@ -2,15 +2,19 @@
 
 use prost::Message;
 
-use super::CommandOutput;
+use super::{CommandOutput, Deregistered};
 use crate::proto;
 use crate::proto::fields::FieldWriter;
 use crate::router::GlobalWatermark;
-use crate::router::messages::ToProto;
+use crate::router::messages::{FromProto, ToProto};
 
-/// Fields of the message, each with the field of the output that it has.
+/// The numbers of the outputs that the table cannot describe.
+const NONE: u32 = 1;
+const DEREGISTERED: u32 = 14;
+
+/// Each line has the number of an output, and fields of the message, each with the field of the output that it has.
 macro_rules! outputs {
-    ($($name:ident { $($target:ident: $field:ident)* })*) => {
+    ($($number:literal $name:ident { $($target:ident: $field:ident)* })*) => {
         impl From<&CommandOutput> for proto::Answer {
             fn from(output: &CommandOutput) -> Self {
                 match output {
@@ -29,29 +33,54 @@ macro_rules! outputs {
                 }
             }
         }
+
+        impl CommandOutput {
+            /// What tells a peer the variant, which the message does not.
+            pub(super) fn number(&self) -> u32 {
+                match self {
+                    Self::None => NONE,
+                    Self::SidecarDeregistered(_) => DEREGISTERED,
+                    $(Self::$name { .. } => $number,)*
+                }
+            }
+
+            pub(super) fn read(number: u32, answer: proto::Answer) -> Option<Self> {
+                Some(match number {
+                    NONE => Self::None,
+                    DEREGISTERED => Self::SidecarDeregistered(Box::new(Deregistered {
+                        services: FromProto::from_proto(answer.services).ok()?,
+                        groups: FromProto::from_proto(answer.groups).ok()?,
+                        pipelines: FromProto::from_proto(answer.pipelines).ok()?,
+                        remote_users: FromProto::from_proto(answer.remote_users).ok()?,
+                    })),
+                    $($number => Self::$name { $($field: FromProto::from_proto(answer.$target).ok()?),* },)*
+                    _ => return None,
+                })
+            }
+        }
     };
 }
 
 outputs! {
-    ServiceRegistered { lease_ms: lease_ms revision: revision replaced: replaced }
-    ServiceDeregistered { groups: groups }
-    LeaseRenewed { lease_ms: lease_ms expires_at_ms: expires_at_ms }
-    Health { previous_health: previous }
-    Pipeline { version: version }
-    PipelineDeleted { sidecars: sidecars }
-    Offset { current: current }
-    Watermark { watermark: own global_watermark: global }
-    CheckpointSaved { created_at_ms: created_at_ms revision: revision }
-    GroupJoined { generation: generation members: members partitions: partitions }
-    Generation { generation: generation }
-    SidecarRegistered { lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped }
-    Heartbeat { expires_at_ms: expires_at_ms assignments_revision: assignments_revision }
-    PipelineAssigned { revision: revision unknown_targets: unknown_targets }
-    PipelineRevoked { revision: revision }
-    GroupOffsets { behind: behind }
-    SourceReported { behind: behind global_watermark: global }
-    Expired { sidecars: sidecars services: services }
-    ServiceRenewed { lease_ms: lease_ms groups: groups revision: revision }
+    2 ServiceRegistered { lease_ms: lease_ms revision: revision replaced: replaced }
+    3 ServiceDeregistered { groups: groups }
+    4 LeaseRenewed { lease_ms: lease_ms expires_at_ms: expires_at_ms }
+    5 Health { previous_health: previous }
+    6 Pipeline { version: version }
+    7 PipelineDeleted { sidecars: sidecars }
+    8 Offset { current: current }
+    9 Watermark { watermark: own global_watermark: global }
+    10 CheckpointSaved { created_at_ms: created_at_ms revision: revision }
+    11 GroupJoined { generation: generation members: members partitions: partitions }
+    12 Generation { generation: generation }
+    13 SidecarRegistered { lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped }
+    15 Heartbeat { expires_at_ms: expires_at_ms assignments_revision: assignments_revision }
+    16 PipelineAssigned { revision: revision unknown_targets: unknown_targets }
+    17 PipelineRevoked { revision: revision }
+    18 GroupOffsets { behind: behind }
+    19 SourceReported { behind: behind global_watermark: global }
+    20 Expired { sidecars: sidecars services: services }
+    21 ServiceRenewed { lease_ms: lease_ms groups: groups revision: revision }
 }
 
 impl CommandOutput {

@@ -80,47 +80,41 @@ impl<'a> StateKey<'a> {
             Self::Checkpoint(_) => 9,
         }
     }
+
+    /// Its first id, its second id and its partition.
+    pub(super) fn parts(&self) -> (&str, Option<&str>, Option<u32>) {
+        match self {
+            Self::Sidecar(id) | Self::Service(id) | Self::Pipeline(id) | Self::Group(id) | Self::Checkpoint(id) => {
+                (id, None, None)
+            }
+            Self::Assignment(one, other) | Self::Location(one, other) => (one, Some(other), None),
+            Self::SourceOffset(id, partition) | Self::Watermark(id, partition) => (id, None, Some(*partition)),
+            Self::GroupOffset(group, source, partition) => (group, Some(source), Some(*partition)),
+        }
+    }
 }
 
 impl fmt::Display for StateKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(ROOTS[self.section()])?;
-        match self {
-            Self::Sidecar(id) | Self::Service(id) | Self::Pipeline(id) | Self::Group(id) | Self::Checkpoint(id) => {
-                write!(f, "{}", Escaped(id))
-            }
-            Self::Assignment(one, other) | Self::Location(one, other) => {
-                write!(f, "{}/{}", Escaped(one), Escaped(other))
-            }
-            Self::SourceOffset(source, partition) | Self::Watermark(source, partition) => {
-                write!(f, "{}/{partition}", Escaped(source))
-            }
-            Self::GroupOffset(group, source, partition) => {
-                write!(f, "{}/{}/{partition}", Escaped(group), Escaped(source))
-            }
-        }
+        let (first, second, partition) = self.parts();
+        write_id(f, ROOTS[self.section()], first)?;
+        second.map_or(Ok(()), |second| write_id(f, "/", second))?;
+        partition.map_or(Ok(()), |partition| write!(f, "/{partition}"))
     }
 }
 
-/// An id with `/` and `%` percent-encoded.
-struct Escaped<'a>(&'a str);
-
-impl fmt::Display for Escaped<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rest = self.0;
-        while let Some(at) = memchr::memchr2(b'/', b'%', rest.as_bytes()) {
-            f.write_str(&rest[..at])?;
-            f.write_str(match rest.as_bytes()[at] {
-                b'/' => "%2F",
-                _ => "%25",
-            })?;
-            rest = &rest[at + 1..];
-        }
-        f.write_str(rest)
+/// Writes `before`, and then an id with `/` and `%` percent-encoded.
+fn write_id(f: &mut fmt::Formatter<'_>, before: &str, mut id: &str) -> fmt::Result {
+    f.write_str(before)?;
+    while let Some(at) = memchr::memchr2(b'/', b'%', id.as_bytes()) {
+        f.write_str(&id[..at])?;
+        f.write_str(if id.as_bytes()[at] == b'/' { "%2F" } else { "%25" })?;
+        id = &id[at + 1..];
     }
+    f.write_str(id)
 }
 
-/// The id of which `part` is the percent-encoded form; `None` if it is not one that [`Escaped`] writes.
+/// The id of which `part` is the percent-encoded form; `None` if it is not one that [`write_id`] writes.
 fn decode(part: &str) -> Option<Cow<'_, str>> {
     if !part.contains('%') {
         return Some(part.into());

@@ -80,8 +80,8 @@ impl Scan<'_> {
     }
 
     fn records<T: WatchedRecord>(&self, map: &OrderedMap<Id, Arc<T>>, visit: &mut RecordVisitor<'_>) -> bool {
-        let start = match self.after {
-            Some(after) => Bound::Excluded(first_id(after)),
+        let start = match self.after.map(StateKey::parts) {
+            Some((id, ..)) => Bound::Excluded(id),
             None => Bound::Included(&*self.id),
         };
         let mut found = map.range::<_, str>((start, Bound::Unbounded)).take_while(|(id, _)| self.covers(id));
@@ -94,12 +94,12 @@ impl Scan<'_> {
         map: &OrderedMap<Id, T>,
         mut each: impl FnMut(&Id, &T, (Bound<&str>, Bound<&str>)) -> bool,
     ) -> bool {
-        let start = Bound::Included(self.after.map_or(&*self.id, first_id));
+        let after = self.after.map(StateKey::parts);
+        let start = Bound::Included(after.map_or(&*self.id, |(first, ..)| first));
         let mut found = map.range::<_, str>((start, Bound::Unbounded)).take_while(|(id, _)| self.covers(id));
         found.all(|(id, value)| {
-            let after = self.after.filter(|key| first_id(key) == &**id);
-            let start = after.and_then(second_id).map_or(Bound::Unbounded, Bound::Excluded);
-            each(id, value, (start, Bound::Unbounded))
+            let second = after.filter(|(first, ..)| *first == id.as_str()).and_then(|(_, second, _)| second);
+            each(id, value, (second.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
         })
     }
 
@@ -125,27 +125,5 @@ impl Scan<'_> {
         let offsets = &self.state.checkpoints.group_offsets;
         let mut found = offsets.range((start, Bound::Unbounded)).take_while(|(key, _)| self.covers(&key.group_id));
         found.all(|record| self.visit(&record, visit))
-    }
-}
-
-fn first_id<'k>(key: &'k StateKey<'_>) -> &'k str {
-    match key {
-        StateKey::Sidecar(id)
-        | StateKey::Service(id)
-        | StateKey::Pipeline(id)
-        | StateKey::Assignment(id, _)
-        | StateKey::Location(id, _)
-        | StateKey::Group(id)
-        | StateKey::SourceOffset(id, _)
-        | StateKey::GroupOffset(id, ..)
-        | StateKey::Watermark(id, _)
-        | StateKey::Checkpoint(id) => id,
-    }
-}
-
-fn second_id<'k>(key: &'k StateKey<'_>) -> Option<&'k str> {
-    match key {
-        StateKey::Assignment(_, id) | StateKey::Location(_, id) => Some(id),
-        _ => None,
     }
 }
