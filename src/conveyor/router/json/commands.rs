@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fields::{Fields, event_time, partitions, string, unsigned};
+use super::fields::{Fields, bytes, event_time, narrow, partitions, seconds, string, unsigned};
 use crate::router::limits::DEFAULT_LEASE_MS;
 use crate::router::{EventTime, LocalService, Placement, Replica, SourceWatermark, StageAssignment, StageTarget};
+
+const SECONDS: &str = "seconds since 1970, or a time as in \"2026-01-01T00:00:00Z\"";
+const TIME: &str = "{\"seconds\":1767225600,\"nanos\":0}, or a time as in \"2026-01-01T00:00:00Z\"";
+const BYTES: &str = "a string, \"base64:...\", an array of bytes, or an object";
 
 /// The type of a command's field. Its name tells whether it may be missing.
 pub(in crate::router) trait Parse {
@@ -29,29 +33,33 @@ parse! {
         "service_type" => service_type(f.string(name)),
         _ => f.string(name),
     };
-    u32: |f, name| match name {
-        "lease_ms" => f.optional_u32(name).unwrap_or(DEFAULT_LEASE_MS),
-        _ => f.u32(name),
+    u32: |f, name| match Option::<u32>::parse(f, name) {
+        None if name == "lease_ms" => DEFAULT_LEASE_MS,
+        value => f.required(name, value),
     };
-    u64: |f, name| match name {
-        "timestamp" => f.seconds_or_zero(name),
-        _ => f.u64(name),
+    u64: |f, name| if name == "timestamp" {
+        f.optional(&[name], SECONDS, seconds).unwrap_or(0)
+    } else {
+        let value = Option::<u64>::parse(f, name);
+        f.required(name, value)
     };
     bool: |f, name| f.flag(name);
-    Vec<u8>: |f, name| f.bytes_or_empty(name);
+    Vec<u8>: |f, name| f.optional(&[name], BYTES, bytes).unwrap_or_default();
     Option<String>: |f, name| f.optional_string(name);
     Box<Placement>: |f, name| f.nested(name);
     Vec<Replica>: |f, name| f.nested(name);
-    Option<u32>: |f, name| f.optional_u32(name);
-    Option<u64>: |f, name| f.optional_u64(name);
-    Option<EventTime>: |f, name| f.event_time(name);
-    Vec<String>: |f, name| f.strings(name);
+    Option<u32>: |f, name| f.optional(&[name], "a whole number from 0 to 4294967295", |value| narrow(&value));
+    Option<u64>: |f, name| f.optional(&[name], "a whole number from 0 on", |value| unsigned(&value));
+    Option<EventTime>: |f, name| f.optional(&[name], TIME, event_time);
+    Vec<String>: |f, name| f.optional(&[name], "an array of strings", strings).unwrap_or_default();
     Vec<StageAssignment>: |f, name| f.objects(&[name, "stage_assignments"], "stage_id", stage);
     Vec<LocalService>: |f, name| f.objects(&[name, "local_services"], "service_name", local_service);
     BTreeMap<String, String>: |f, name| f.map(name, "an object of strings", |_, value| string(value));
     BTreeMap<String, Vec<u32>>: |f, name| {
         f.require(name, true);
-        f.map(name, "an object of arrays of partitions by service", |_, value| numbers(value))
+        f.map(name, "an object of arrays of partitions by service", |_, value| {
+            value.as_array()?.iter().map(narrow).collect()
+        })
     };
     BTreeMap<String, BTreeMap<u32, u64>>: |f, name| {
         if name == "offsets" {
@@ -60,11 +68,11 @@ parse! {
         source_offsets(f, name)
     };
     BTreeMap<u32, u64>: |f, name| {
-        f.partitions(name, "an object of offsets by partition", |value| unsigned(&value))
+        f.optional(&[name], "an object of offsets by partition", offsets).unwrap_or_default()
     };
     BTreeMap<u32, SourceWatermark>: |f, name| {
         let what = "an object of {\"position\":...,\"event_time\":...} by partition";
-        f.partitions(name, what, watermark)
+        f.optional(&[name], what, |value| partitions(value, watermark)).unwrap_or_default()
     };
 }
 
@@ -115,10 +123,7 @@ fn watermark(value: Value) -> Option<SourceWatermark> {
 fn source_offsets(f: &mut Fields, name: &'static str) -> BTreeMap<String, BTreeMap<u32, u64>> {
     let what = "an object of offsets by source and partition";
     let flat = f.map(name, what, |key, value| match value {
-        Value::Object(_) => {
-            let offsets = partitions(value, |value| unsigned(&value))?;
-            Some((key.to_owned(), offsets))
-        }
+        Value::Object(_) => Some((key.to_owned(), offsets(value)?)),
         _ => {
             let (source, partition) = key.rsplit_once(':')?;
             let offset = (partition.parse().ok()?, unsigned(&value)?);
@@ -133,10 +138,10 @@ fn source_offsets(f: &mut Fields, name: &'static str) -> BTreeMap<String, BTreeM
     all
 }
 
-fn numbers(value: Value) -> Option<Vec<u32>> {
-    let Value::Array(items) = value else {
-        return None;
-    };
-    let number = |item: &Value| unsigned(item)?.try_into().ok();
-    items.iter().map(number).collect()
+fn offsets(value: Value) -> Option<BTreeMap<u32, u64>> {
+    partitions(value, |value| unsigned(&value))
+}
+
+fn strings(value: Value) -> Option<Vec<String>> {
+    serde_json::from_value(value).ok()
 }

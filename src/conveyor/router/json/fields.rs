@@ -24,6 +24,11 @@ pub(super) fn unsigned(value: &Value) -> Option<u64> {
     }
 }
 
+/// The same for a narrower type.
+pub(super) fn narrow<T: TryFrom<u64>>(value: &Value) -> Option<T> {
+    unsigned(value)?.try_into().ok()
+}
+
 /// ` (did you mean "labels"?)` if one of `names` is near.
 pub(super) fn suggestion<'a>(name: &str, names: impl Iterator<Item = &'a str>) -> String {
     let near = names
@@ -79,7 +84,12 @@ impl Fields {
     }
 
     /// The value of the first of `names`, parsed by `read`. The error says that it must be `what`.
-    fn optional<T>(&mut self, names: &[&'static str], what: &str, read: impl FnOnce(Value) -> Option<T>) -> Option<T> {
+    pub(super) fn optional<T>(
+        &mut self,
+        names: &[&'static str],
+        what: &str,
+        read: impl FnOnce(Value) -> Option<T>,
+    ) -> Option<T> {
         let value = self.take(names)?;
         let read = read(value);
         if read.is_none() {
@@ -88,7 +98,7 @@ impl Fields {
         read
     }
 
-    fn required<T: Default>(&mut self, name: &'static str, value: Option<T>) -> T {
+    pub(super) fn required<T: Default>(&mut self, name: &'static str, value: Option<T>) -> T {
         if value.is_none() {
             self.note(format!("missing field \"{name}\""));
         }
@@ -108,48 +118,8 @@ impl Fields {
         self.required(name, value)
     }
 
-    pub(super) fn optional_u64(&mut self, name: &'static str) -> Option<u64> {
-        self.optional(&[name], "a whole number from 0 on", |value| unsigned(&value))
-    }
-
-    pub(super) fn u64(&mut self, name: &'static str) -> u64 {
-        let value = self.optional_u64(name);
-        self.required(name, value)
-    }
-
-    pub(super) fn optional_u32(&mut self, name: &'static str) -> Option<u32> {
-        let what = "a whole number from 0 to 4294967295";
-        self.optional(&[name], what, |value| unsigned(&value)?.try_into().ok())
-    }
-
-    pub(super) fn u32(&mut self, name: &'static str) -> u32 {
-        let value = self.optional_u32(name);
-        self.required(name, value)
-    }
-
     pub(super) fn flag(&mut self, name: &'static str) -> bool {
         self.optional(&[name], "true or false", |value| value.as_bool()).unwrap_or(false)
-    }
-
-    pub(super) fn bytes_or_empty(&mut self, name: &'static str) -> Vec<u8> {
-        let what = "a string, \"base64:...\", an array of bytes, or an object";
-        self.optional(&[name], what, bytes).unwrap_or_default()
-    }
-
-    /// Seconds since the Unix epoch, or RFC 3339.
-    pub(super) fn seconds_or_zero(&mut self, name: &'static str) -> u64 {
-        let what = "seconds since 1970, or a time as in \"2026-01-01T00:00:00Z\"";
-        let seconds = self.optional(&[name], what, |value| {
-            unsigned(&value).or_else(|| {
-                let time: Timestamp = value.as_str()?.parse().ok()?;
-                time.as_second().try_into().ok()
-            })
-        });
-        seconds.unwrap_or(0)
-    }
-
-    pub(super) fn event_time(&mut self, name: &'static str) -> Option<EventTime> {
-        self.optional(&[name], TIME, event_time)
     }
 
     /// An object as a map, its values parsed by `read`.
@@ -176,30 +146,11 @@ impl Fields {
         }
     }
 
-    /// An object with partitions as its keys.
-    pub(super) fn partitions<T>(
-        &mut self,
-        name: &'static str,
-        what: &str,
-        read: impl Fn(Value) -> Option<T>,
-    ) -> BTreeMap<u32, T> {
-        self.optional(&[name], what, |value| partitions(value, read)).unwrap_or_default()
-    }
-
     /// A value in the form that serde prints; the default if it is missing.
     pub(super) fn nested<T: DeserializeOwned + Default>(&mut self, name: &'static str) -> T {
         let read = self.take(&[name]).map(serde_json::from_value).transpose();
         let read = read.inspect_err(|error| self.note(format!("{name}: {error}")));
         read.ok().flatten().unwrap_or_default()
-    }
-
-    /// A list of strings.
-    pub(super) fn strings(&mut self, name: &'static str) -> Vec<String> {
-        let list = self.optional(&[name], "an array of strings", |value| match value {
-            Value::Array(items) => items.into_iter().map(string).collect(),
-            _ => None,
-        });
-        list.unwrap_or_default()
     }
 
     /// A list of objects; a string stands for an object with only `key`.
@@ -265,8 +216,6 @@ impl Fields {
     }
 }
 
-const TIME: &str = "{\"seconds\":1767225600,\"nanos\":0}, or a time as in \"2026-01-01T00:00:00Z\"";
-
 pub(super) fn string(value: Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text),
@@ -278,26 +227,24 @@ pub(super) fn partitions<T>(value: Value, read: impl Fn(Value) -> Option<T>) -> 
     let Value::Object(object) = value else {
         return None;
     };
-    let mut map = BTreeMap::new();
-    for (key, value) in object {
-        map.insert(key.parse().ok()?, read(value)?);
-    }
-    Some(map)
+    object.into_iter().map(|(key, value)| Some((key.parse().ok()?, read(value)?))).collect()
 }
 
-fn bytes(value: Value) -> Option<Vec<u8>> {
+pub(super) fn bytes(value: Value) -> Option<Vec<u8>> {
     match value {
         Value::String(text) => match text.strip_prefix(BASE64_PREFIX) {
             Some(encoded) => STANDARD.decode(encoded).ok(),
             None => Some(text.into_bytes()),
         },
-        Value::Array(items) => {
-            let byte = |item: &Value| unsigned(item)?.try_into().ok();
-            items.iter().map(byte).collect()
-        }
+        Value::Array(items) => items.iter().map(narrow).collect(),
         Value::Object(_) => serde_json::to_vec(&value).ok(),
         _ => None,
     }
+}
+
+/// Seconds since the Unix epoch, or RFC 3339.
+pub(super) fn seconds(value: Value) -> Option<u64> {
+    unsigned(&value).or_else(|| value.as_str()?.parse::<Timestamp>().ok()?.as_second().try_into().ok())
 }
 
 pub(super) fn event_time(value: Value) -> Option<EventTime> {

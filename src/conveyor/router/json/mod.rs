@@ -15,8 +15,6 @@ mod commands;
 mod fields;
 mod state;
 
-use std::collections::BTreeMap;
-
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
@@ -44,17 +42,9 @@ pub struct Line {
 impl Serialize for Line {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
-        struct Form<'a> {
+        struct Form<C> {
             #[serde(flatten)]
-            command: &'a RouterCommand,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            at_ms: Option<u64>,
-        }
-
-        #[derive(Serialize)]
-        struct Noop {
-            #[serde(rename = "Noop")]
-            fields: BTreeMap<String, ()>,
+            command: C,
             #[serde(skip_serializing_if = "Option::is_none")]
             at_ms: Option<u64>,
         }
@@ -62,7 +52,7 @@ impl Serialize for Line {
         let at_ms = self.at_ms;
         match &self.command {
             // `Noop` alone serializes as a string, which has no room for the time.
-            RouterCommand::Noop => Noop { fields: BTreeMap::new(), at_ms }.serialize(serializer),
+            RouterCommand::Noop => Form { command: serde_json::json!({ "Noop": {} }), at_ms }.serialize(serializer),
             command => Form { command, at_ms }.serialize(serializer),
         }
     }
@@ -72,12 +62,6 @@ impl Serialize for Line {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct LineError(pub String);
-
-impl LineError {
-    fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
-    }
-}
 
 /// The command in one line of input; `None` if the line is blank or a comment (`#`).
 ///
@@ -92,7 +76,7 @@ pub fn parse_line(line: &str) -> Result<Option<Line>, LineError> {
     let value: Value = serde_json::from_str(line).map_err(|error| {
         // The caller states the line; serde_json counts from 1 within it.
         let why = error.to_string().replace(" at line 1 column ", " at column ");
-        LineError::new(format!("not a JSON value: {why}"))
+        LineError(format!("not a JSON value: {why}"))
     })?;
     parse(value).map(Some)
 }
@@ -105,25 +89,25 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     let mut object = match value {
         Value::String(name) => Map::from_iter([(name, Value::Object(Map::new()))]),
         Value::Object(object) => object,
-        _ => return Err(LineError::new(SHAPE)),
+        _ => return Err(LineError(SHAPE.into())),
     };
     let at_ms = match object.remove("at_ms") {
         None => None,
         Some(value) => {
-            Some(fields::unsigned(&value).ok_or_else(|| LineError::new("at_ms: must be a number of milliseconds"))?)
+            Some(fields::unsigned(&value).ok_or_else(|| LineError("at_ms: must be a number of milliseconds".into()))?)
         }
     };
 
     let mut entries = object.into_iter();
     let (Some((name, body)), None) = (entries.next(), entries.next()) else {
-        return Err(LineError::new(SHAPE));
+        return Err(LineError(SHAPE.into()));
     };
     let Some(name) = canonical(&name) else {
         let near = suggestion(&name, NAMES.iter().copied());
-        return Err(LineError::new(format!("unknown command \"{name}\"{near}")));
+        return Err(LineError(format!("unknown command \"{name}\"{near}")));
     };
 
-    let named = |why: String| LineError::new(format!("{name}: {why}"));
+    let named = |why: String| LineError(format!("{name}: {why}"));
     let body = match body {
         Value::Object(body) => body,
         Value::Null => Map::new(),
