@@ -118,7 +118,7 @@ pub(super) fn stages(config: &PipelineConfig) -> Vec<PlacedStage> {
     stages
 }
 
-fn type_word(stage_type: StageType) -> &'static str {
+pub(crate) fn type_word(stage_type: StageType) -> &'static str {
     match stage_type {
         StageType::Unspecified => "",
         StageType::Source => "source",

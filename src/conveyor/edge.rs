@@ -97,11 +97,11 @@ impl EdgeBuilder {
     #[cfg(feature = "conveyor")]
     fn add_conveyor(self, commands: Commands, to: &mut Prepared) -> Result<(), EdgeError> {
         let limits = self.options.limits;
-        let services = super::Services::new(commands.node.clone())
+        let mut services = super::Services::new(commands.node.clone())
             .max_message_bytes(limits.max_message())
-            .max_watches(limits.max_watches)
-            .pod_ordinals(self.operator_pods)
-            .overload(&to.overload);
+            .max_watches(limits.max_watches);
+        services.pod_ordinals = self.operator_pods;
+        services.overload = Some(Arc::clone(&to.overload));
 
         let roles = to.machine.roles.clone();
         let operator =

@@ -1,22 +1,20 @@
 //! Serves `Router`. `ProposeStream` and `Watch` have a codec of their own; the generated server can only use prost.
 
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::server::{Grpc, NamedService, ServerStreamingService, StreamingService};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::server::{Grpc, NamedService};
+use tower::service_fn;
 
 use crate::proto::PROPOSE_STREAM;
 use crate::proto::router_server::RouterServer;
 
 use super::service::RouterService;
-use crate::grpc::server::call_stream::OutcomeMessages;
-use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
+use crate::grpc::server::encoded::RawCodec;
 use crate::grpc::server::requests::accepting;
 
 type Generated = RouterServer<RouterService>;
@@ -55,34 +53,15 @@ impl Service<http::Request<Body>> for RouterWithCodec {
         let service = Arc::clone(&self.service);
         let mut grpc = accepting!(Grpc::new(RawCodec), self.max_message);
         match request.uri().path() {
-            PROPOSE_STREAM => Box::pin(async move { Ok(grpc.streaming(ProposeStream(service), request).await) }),
-            WATCH => Box::pin(async move { Ok(grpc.server_streaming(Watch(service), request).await) }),
+            PROPOSE_STREAM => {
+                let method = service_fn(move |request| ready(service.proposals(request)));
+                Box::pin(async move { Ok(grpc.streaming(method, request).await) })
+            }
+            WATCH => {
+                let method = service_fn(move |request| Arc::clone(&service).changes(request));
+                Box::pin(async move { Ok(grpc.server_streaming(method, request).await) })
+            }
             _ => self.others.call(request),
         }
-    }
-}
-
-struct ProposeStream(Arc<RouterService>);
-
-impl StreamingService<Bytes> for ProposeStream {
-    type Response = Vec<u8>;
-    type ResponseStream = OutcomeMessages;
-    type Future = Ready<Result<Response<OutcomeMessages>, Status>>;
-
-    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        ready(self.0.proposals(request))
-    }
-}
-
-struct Watch(Arc<RouterService>);
-
-impl ServerStreamingService<Bytes> for Watch {
-    type Response = Vec<u8>;
-    type ResponseStream = EncodedMessages;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<EncodedMessages>, Status>> + Send>>;
-
-    fn call(&mut self, request: Request<Bytes>) -> Self::Future {
-        let service = Arc::clone(&self.0);
-        Box::pin(async move { service.changes(request).await })
     }
 }

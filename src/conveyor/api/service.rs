@@ -140,7 +140,7 @@ impl RouterService {
     }
 
     /// Handles a call of `Watch`.
-    pub(crate) async fn changes(&self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
+    pub(crate) async fn changes(self: Arc<Self>, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
         self.roles.require(&request, Role::Reader)?;
         self.watches.open(&self.node, watching::checked(request, watching::plain)?).await
     }
@@ -229,11 +229,8 @@ impl Router for RouterService {
 
     async fn get_state(&self, request: Request<GetStateRequest>) -> Result<Response<Self::GetStateStream>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let options = ReadOptions {
-            at_least_index: request.get_ref().at_least_index,
-            consistency: request.get_ref().consistency,
-        };
-        let wanted = Wanted::of(&request, Some(options));
+        let GetStateRequest { at_least_index, consistency } = *request.get_ref();
+        let wanted = Wanted::of(&request, Some(ReadOptions { at_least_index, consistency }));
 
         let Ok(permit) = Arc::clone(&self.states).try_acquire_owned() else {
             return Err(overloaded(Limit::StateTransfers));
@@ -262,11 +259,8 @@ impl Router for RouterService {
 
     async fn summary(&self, request: Request<SummaryRequest>) -> Result<Response<SummaryResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let options = ReadOptions {
-            at_least_index: request.get_ref().at_least_index,
-            consistency: request.get_ref().consistency,
-        };
-        let wanted = Wanted::of(&request, Some(options));
+        let SummaryRequest { at_least_index, consistency } = *request.get_ref();
+        let wanted = Wanted::of(&request, Some(ReadOptions { at_least_index, consistency }));
         let state = wanted.read(&self.node).await?;
         Ok(founding::response(reads::summary(&state), self.node.founding()))
     }

@@ -154,12 +154,13 @@ impl Calls {
         Ok(())
     }
 
-    /// Whether commands of feature level 3 may be proposed. The state then keeps the records of that level.
+    /// Whether commands of feature level 3 may be proposed. Either way, the state then keeps the records of the
+    /// highest level that the cluster has reached.
     pub(super) async fn level3(&self, deadline: Deadline) -> Result<bool, Status> {
         self.uses_level(3, deadline).await
     }
 
-    pub(super) async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
+    async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
         let known = self.level_in_use.load(Ordering::Acquire);
         if known >= needed {
             return Ok(true);

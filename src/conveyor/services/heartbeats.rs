@@ -254,23 +254,14 @@ impl HeartbeatStream {
         }
 
         let state = self.calls.read_at(response.index, deadline).await?;
-        let (lease_ms, unreported) = match response.into_result() {
-            Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => (lease_ms, None),
-            Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => (lease_ms, said),
-            Ok(_) => (DEFAULT_LEASE_MS, said),
+        let lease_ms = match response.into_result() {
+            Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => lease_ms,
+            Ok(_) => DEFAULT_LEASE_MS,
             Err(Rejection::NotFound { .. }) => return Ok(self.unacknowledged(id).await),
             Err(rejection) => return Err(refused(&rejection)),
         };
 
-        let commands = self.listen(id).changes(&state.view, id);
-        let known = state.view.services.get(id).map(|service| service.health);
-        if let Some(said) = unreported.filter(|said| Some(*said) != known) {
-            let update =
-                RouterCommand::UpdateServiceHealth { service_id: id.to_owned(), health: said.as_str().to_owned() };
-            // The service may have been removed since; the next heartbeat tells.
-            let _ = self.calls.propose(update, &self.sender).await?;
-        }
-        Ok(answer(Some(lease_ms), commands))
+        Ok(answer(Some(lease_ms), self.listen(id).changes(&state.view, id)))
     }
 }
 

@@ -61,8 +61,10 @@ pub struct Services {
     planner: leader::Options,
     max_message_bytes: usize,
     max_watches: usize,
-    pod_ordinals: bool,
-    overload: Option<Arc<Overload>>,
+    /// See [`EdgeBuilder::operator_pods`](crate::grpc::EdgeBuilder::operator_pods).
+    pub(super) pod_ordinals: bool,
+    /// Lets the heartbeats of streams take turns while that edge is overloaded.
+    pub(super) overload: Option<Arc<Overload>>,
 }
 
 /// Adds a server under both of its names.
@@ -111,18 +113,6 @@ impl Services {
     /// Concurrent watches of assignments and services. Default 20,000.
     pub fn max_watches(mut self, max_watches: usize) -> Self {
         self.max_watches = max_watches.min(Semaphore::MAX_PERMITS);
-        self
-    }
-
-    /// See [`EdgeBuilder::operator_pods`](crate::grpc::EdgeBuilder::operator_pods).
-    pub(super) fn pod_ordinals(mut self, pod_ordinals: bool) -> Self {
-        self.pod_ordinals = pod_ordinals;
-        self
-    }
-
-    /// Lets the heartbeats of streams take turns while that edge is overloaded.
-    pub(super) fn overload(mut self, overload: &Arc<Overload>) -> Self {
-        self.overload = Some(Arc::clone(overload));
         self
     }
 

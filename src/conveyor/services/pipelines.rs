@@ -116,7 +116,9 @@ impl Pipelines {
     /// The record of a pipeline, by a linearizable read. Conveyor's operator repeats its calls three times a second,
     /// so only those that would change this record reach the log.
     async fn current(&self, id: &str, deadline: Deadline) -> Result<Option<Arc<PipelineState>>, Status> {
-        switch(id.to_owned(), true).validate().map_err(|error| invalid(&error.field, error.why))?;
+        RouterCommand::switch_pipeline(id.to_owned(), true)
+            .validate()
+            .map_err(|error| invalid(&error.field, error.why))?;
         let state = self.calls.read_as(ReadConsistency::Linearizable, deadline).await?;
         Ok(state.view.pipelines.get(id).cloned())
     }
@@ -144,7 +146,7 @@ impl Pipelines {
                 }),
             };
             let was_enabled = old.as_ref().is_some_and(|old| old.enabled);
-            let switched = (enabled != was_enabled).then(|| switch(id.clone(), enabled));
+            let switched = (enabled != was_enabled).then(|| RouterCommand::switch_pipeline(id.clone(), enabled));
 
             // A version that is to be disabled never runs, not even between two commands.
             let commands = if enabled { [change, switched] } else { [switched, change] };
@@ -162,7 +164,7 @@ impl Pipelines {
         let rejection = match self.current(&id, sender.deadline).await? {
             None => Some(Rejection::NotFound { kind: "pipeline", id }),
             Some(old) if old.enabled == enabled => None,
-            Some(_) => self.all([switch(id, enabled)], sender).await?.err(),
+            Some(_) => self.all([RouterCommand::switch_pipeline(id, enabled)], sender).await?.err(),
         };
         Ok(text(rejection))
     }
@@ -194,10 +196,6 @@ fn status(state: &RouterState, pipeline: &PipelineState) -> PipelineStatus {
         stage_statuses,
         running_version: description.running_version,
     }
-}
-
-fn switch(pipeline_id: String, enabled: bool) -> RouterCommand {
-    if enabled { RouterCommand::EnablePipeline { pipeline_id } } else { RouterCommand::DisablePipeline { pipeline_id } }
 }
 
 #[tonic::async_trait]

@@ -70,14 +70,6 @@ impl Sidecars {
         }
     }
 
-    /// Has the state keep the records of the highest feature level that the cluster has reached.
-    async fn use_levels(&self, deadline: Deadline) -> Result<(), Status> {
-        if !self.calls.level3(deadline).await? {
-            self.calls.uses_level(2, deadline).await?;
-        }
-        Ok(())
-    }
-
     /// Proposes a registration. At the limit of sidecars, a lost one gives way.
     async fn register(&self, command: RouterCommand, sender: &Sender) -> Result<RouterResponse, Status> {
         let mut turn = None;
@@ -295,7 +287,7 @@ impl SidecarCoordinator for Sidecars {
         let sender = &self.calls.sender(&request)?;
         let call = call_of(&request);
         let request = request.into_inner();
-        self.use_levels(sender.deadline).await?;
+        self.calls.level3(sender.deadline).await?;
 
         let services = request.local_services.into_iter().map(|service| LocalService {
             service_type: service_type(service.service_type()),
@@ -340,7 +332,7 @@ impl SidecarCoordinator for Sidecars {
         let sender = &self.calls.sender(&request)?;
         let mut call = call_of(&request);
         let request = request.into_inner();
-        self.use_levels(sender.deadline).await?;
+        self.calls.level3(sender.deadline).await?;
         self.until_able_to_answer(sender.deadline).await?;
 
         let sidecar_id = request.sidecar_id;

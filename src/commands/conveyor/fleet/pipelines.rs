@@ -14,8 +14,8 @@ use super::reads::{self, ALL};
 use super::view::{ListViewArgs, View, ViewArgs, contains, passes, word};
 use crate::commands::client::Client;
 use crate::commands::output::{self, say};
-use crate::conveyor::description::service_of;
-use crate::proto::conveyor_etl::router::{self as described, PipelineConfig, StageType};
+use crate::conveyor::description::{service_of, type_word};
+use crate::proto::conveyor_etl::router::{self as described, PipelineConfig};
 use crate::proto::{PipelineDescription, StageDescription};
 use crate::router::RouterCommand;
 use crate::server::failure::Failure;
@@ -250,16 +250,10 @@ fn placed_stage(stage: StageDescription) -> Stage {
 
 fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
     let edges = config.edges.iter().filter(|edge| edge.from_stage == stage.id);
-    let service_type = match stage.stage_type() {
-        StageType::Unspecified => "",
-        StageType::Source => "source",
-        StageType::Transform => "transform",
-        StageType::Sink => "sink",
-    };
     Stage {
         id: stage.id.clone(),
         service: service_of(stage).to_owned(),
-        service_type: service_type.to_owned(),
+        service_type: type_word(stage.stage_type()).to_owned(),
         next: edges.map(|edge| edge.to_stage.clone()).collect(),
         ..Stage::default()
     }
@@ -409,12 +403,8 @@ async fn change(args: NamedArgs, step: impl Fn(&Pipeline) -> Result<Step, Failur
 }
 
 fn switch(pipeline: &Pipeline, on: bool) -> Step {
-    let pipeline_id = pipeline.id.clone();
-    let (command, action) = if on {
-        (RouterCommand::EnablePipeline { pipeline_id }, "enabled")
-    } else {
-        (RouterCommand::DisablePipeline { pipeline_id }, "disabled")
-    };
+    let command = RouterCommand::switch_pipeline(pipeline.id.clone(), on);
+    let action = if on { "enabled" } else { "disabled" };
     let needed = on == (pipeline.state == State::Disabled);
     Step::when(needed, command, Change::new("pipeline", &pipeline.id, action))
 }

@@ -125,12 +125,7 @@ impl Record {
 
 /// As `RouterAdmin` stores a pipeline: whether it is enabled is not part of its bytes.
 fn pipeline_commands(mut pipeline: PipelineConfig, exists: bool) -> Vec<RouterCommand> {
-    let pipeline_id = pipeline.id.clone();
-    let switch = if std::mem::take(&mut pipeline.enabled) {
-        RouterCommand::EnablePipeline { pipeline_id }
-    } else {
-        RouterCommand::DisablePipeline { pipeline_id }
-    };
+    let switch = RouterCommand::switch_pipeline(pipeline.id.clone(), std::mem::take(&mut pipeline.enabled));
     let config = pipeline.encode_to_vec();
     let pipeline_id = pipeline.id;
     let name = pipeline.name;

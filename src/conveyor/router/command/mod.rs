@@ -594,6 +594,12 @@ impl RouterCommand {
         Self::RevokePipeline { pipeline_id: pipeline_id.into(), sidecar_id: sidecar_id.into() }
     }
 
+    /// Enables or disables a pipeline.
+    #[cfg(feature = "conveyor")]
+    pub(crate) fn switch_pipeline(pipeline_id: String, enabled: bool) -> Self {
+        if enabled { Self::EnablePipeline { pipeline_id } } else { Self::DisablePipeline { pipeline_id } }
+    }
+
     /// A `CommitSourceOffset` of about `bytes` encoded bytes (exact from 64 to about 500), for benchmarks and
     /// load generators.
     ///
