@@ -8,7 +8,6 @@ use clap::Args;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::commands::client::{Client, ClientArgs};
@@ -212,13 +211,10 @@ impl View {
     }
 
     async fn ask_all(&mut self, client: &Client, endpoints: BTreeSet<String>) {
-        let mut asking = JoinSet::new();
-        for endpoint in &endpoints {
-            let channel = self.nodes.get(endpoint).and_then(|node| node.channel.clone());
-            asking.spawn(ask(client.clone(), endpoint.clone(), channel));
-        }
+        let open = |endpoint: &str| self.nodes.get(endpoint).and_then(|node| node.channel.clone());
+        let answers = join_all(endpoints.iter().map(|endpoint| ask(client, endpoint, open(endpoint)))).await;
 
-        for (endpoint, answer) in asking.join_all().await {
+        for (endpoint, answer) in endpoints.into_iter().zip(answers) {
             let node = self.nodes.entry(endpoint).or_default();
             match answer {
                 Ok((channel, status)) => {
@@ -339,21 +335,13 @@ fn note_lines(note: &str) -> String {
     output::wrapped("", "  ", &words.join(" "), Some(COLUMNS)) + "\n"
 }
 
-async fn ask(
-    client: Client,
-    endpoint: String,
-    channel: Option<Channel>,
-) -> (String, Result<(Channel, StatusResponse), Failure>) {
-    let asking = async {
-        let channel = match channel {
-            Some(channel) => channel,
-            None => client.channel(&endpoint).await?,
-        };
-        let status = client.status(channel.clone()).await?;
-        Ok((channel, status))
+async fn ask(client: &Client, endpoint: &str, open: Option<Channel>) -> Result<(Channel, StatusResponse), Failure> {
+    let channel = match open {
+        Some(channel) => channel,
+        None => client.channel(endpoint).await?,
     };
-    let answer = asking.await;
-    (endpoint, answer)
+    let status = client.status(channel.clone()).await?;
+    Ok((channel, status))
 }
 
 fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {

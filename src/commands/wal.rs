@@ -351,20 +351,12 @@ fn preview(payload: &[u8], form: PayloadForm, limit: usize) -> String {
         PayloadForm::Hex => data_encoding::HEXLOWER.encode(shown),
         PayloadForm::Text => shown.utf8_chunks().fold(String::new(), |mut text, chunk| {
             // Escaped, since the terminal would interpret control characters.
-            text.extend(chunk.valid().chars().map(shown_char));
+            text += &output::printable(&chunk.valid().replace('\\', r"\\"));
             text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
             text
         }),
     };
     if payload.len() > limit { format!("{text}...") } else { text }
-}
-
-fn shown_char(char: char) -> String {
-    match char {
-        '\\' => "\\\\".to_owned(),
-        char if char.is_control() => char.escape_default().to_string(),
-        char => char.to_string(),
-    }
 }
 
 fn check(args: &WalVerifyArgs, extension: Option<&Extension>) -> Result<(), Failure> {

@@ -47,12 +47,7 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
                     return Ok(made);
                 }
                 Ok(None) => {}
-                Err(status) if Reason::Directory.is_in(&status) => {
-                    last = failure_of(&status);
-                    warn_of_directory(client, endpoint);
-                    continue;
-                }
-                Err(status) if Reason::Internal.is_in(&status) => {
+                Err(status) if is_fault_of_node(&status) => {
                     last = failure_of(&status);
                     warn_of_failure(client, endpoint, &status);
                     continue;
@@ -70,11 +65,7 @@ pub(super) async fn create(client: &Client, request: CreateSnapshotRequest) -> R
             return Err(no_quorum(&request.snapshot_id, &state));
         }
         match BackupClient::new(node).create_snapshot(request.clone()).await {
-            Err(status) if Reason::Directory.is_in(&status) => {
-                last = failure_of(&status);
-                warn_of_directory(client, endpoint);
-            }
-            Err(status) if Reason::Internal.is_in(&status) => {
+            Err(status) if is_fault_of_node(&status) => {
                 last = failure_of(&status);
                 warn_of_failure(client, endpoint, &status);
             }
@@ -115,9 +106,16 @@ fn warn_of_directory(client: &Client, endpoint: &str) {
     }
 }
 
+/// Whether another node may succeed where this one has failed.
+fn is_fault_of_node(status: &Status) -> bool {
+    Reason::Directory.is_in(status) || Reason::Internal.is_in(status)
+}
+
 /// The result at a later endpoint would hide this cause.
 fn warn_of_failure(client: &Client, endpoint: &str, status: &Status) {
-    if client.endpoints().len() > 1 {
+    if Reason::Directory.is_in(status) {
+        warn_of_directory(client, endpoint);
+    } else if client.endpoints().len() > 1 {
         note!("warning: {endpoint} made no backup: {}", failure_of(status));
     }
 }
