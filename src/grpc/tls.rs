@@ -28,7 +28,7 @@ use crate::pki::certs::revocations::Revocations;
 use crate::pki::company::verifier::{ServerRule, Usage, verify_servers};
 use crate::pki::company::{CaBundle, CompanyError, lacks_own_list, skipped_own_cas};
 use crate::pki::identity::{Identity, Role};
-use crate::pki::tls::{Clock, base_provider, pem_objects};
+use crate::pki::tls::{Clock, base_provider, pem_objects, roots_of};
 use crate::types::{ClusterId, NodeId};
 use company::Company;
 pub use company::ExpectedServer;
@@ -216,20 +216,13 @@ impl EdgeIdentity {
         if let Some(warning) = &skipped {
             tracing::warn!("{warning}");
         }
-        Ok(Self {
-            key: PrivateKeyDer::from_pem_slice(&key.1)
-                .map(Arc::new)
-                .map_err(|error| content(&key.0, "private key", error.to_string()))?,
-            chain: parse_all(&cert, "certificate")?,
-            ca: parse_all(&ca, "certificate")?,
-            crls: match crl {
-                Some(crl) => parse_all(&crl, "revocation list")?,
-                None => Vec::new(),
-            },
-            company: Company::default(),
-            omits_files: skipped.is_some(),
-            reloading: None,
-        })
+
+        let key =
+            PrivateKeyDer::from_pem_slice(&key.1).map_err(|why| content(&key.0, "private key", why.to_string()))?;
+        let chain = parse_all(&cert, "certificate")?;
+        let ca = parse_all(&ca, "certificate")?;
+        let crls = crl.map_or(Ok(Vec::new()), |crl| parse_all(&crl, "revocation list"))?;
+        Ok(Self { omits_files: skipped.is_some(), ..Self::new(chain, key, ca, crls) })
     }
 
     /// Whether a CA, a revocation list or the certificate of the files is not in force.
@@ -307,11 +300,7 @@ impl EdgeIdentity {
     }
 
     fn roots(&self) -> Result<Arc<RootCertStore>, EdgeTlsError> {
-        let mut roots = RootCertStore::empty();
-        for certificate in &self.ca {
-            roots.add(certificate.clone()).map_err(mismatch)?;
-        }
-        Ok(Arc::new(roots))
+        roots_of(&self.ca).map(Arc::new).map_err(mismatch)
     }
 
     fn own_client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, EdgeTlsError> {

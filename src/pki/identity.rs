@@ -118,33 +118,17 @@ impl Identity {
     /// # Errors
     /// If it differs from what [`Identity`] prints.
     pub fn parse(uri: &str) -> Result<Self, IdentityError> {
-        let bad = IdentityError::NotCanonical;
-        let rest = uri.strip_prefix(SCHEME).ok_or(bad.clone())?;
-        let mut parts = rest.split('/');
-        let cluster = parts.next();
-        let kind = parts.next();
-        let cluster = cluster.and_then(|id| id.parse().ok()).ok_or(bad.clone())?;
-
-        let mut part = || parts.next().ok_or(bad.clone());
-        let role = match kind {
-            Some("peer") => Role::Peer(node_id(part()?)?),
-            Some("edge") => Role::Edge(node_id(part()?)?),
-            Some("client") => {
-                let role = part()?.parse()?;
-                let name = part()?;
-                if !is_name(name) {
-                    return Err(bad);
-                }
-                Role::Client(role, name.to_owned())
-            }
-            _ => return Err(bad),
+        let parts = Vec::from_iter(uri.strip_prefix(SCHEME).ok_or(IdentityError::NotCanonical)?.split('/'));
+        let cluster = parts[0].parse().map_err(|_| IdentityError::NotCanonical)?;
+        let role = match parts[1..] {
+            ["peer", node] => Role::Peer(node_id(node)?),
+            ["edge", node] => Role::Edge(node_id(node)?),
+            ["client", role, name] if is_name(name) => Role::Client(role.parse()?, name.to_owned()),
+            _ => return Err(IdentityError::NotCanonical),
         };
 
         let identity = Self { cluster, role };
-        if parts.next().is_some() || identity.to_string() != uri {
-            return Err(bad);
-        }
-        Ok(identity)
+        if identity.to_string() == uri { Ok(identity) } else { Err(IdentityError::NotCanonical) }
     }
 
     /// The node that a peer certificate of `cluster` names.

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
+use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider, kx_group};
+use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
@@ -104,26 +104,11 @@ fn has_aes() -> bool {
     false
 }
 
-/// Verifies the chains of dialers, but not their names.
-pub(super) fn dialer_verifier(
-    roots: Arc<RootCertStore>,
-    crls: &[CertificateRevocationListDer<'static>],
-) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {
-    WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .with_crls(crls.iter().cloned())
-        .build()
-        .map_err(|error| CredentialsError::Trust(error.to_string()))
-}
-
-/// Verifies dialled peers.
-pub(super) fn acceptor_verifier(
-    roots: Arc<RootCertStore>,
-    crls: &[CertificateRevocationListDer<'static>],
-) -> Result<Arc<WebPkiServerVerifier>, CredentialsError> {
-    WebPkiServerVerifier::builder_with_provider(roots, provider())
-        .with_crls(crls.iter().cloned())
-        .build()
-        .map_err(|error| CredentialsError::Trust(error.to_string()))
+/// The trust anchors of these CAs.
+pub(crate) fn roots_of(cas: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
+    let mut roots = RootCertStore::empty();
+    cas.iter().try_for_each(|ca| roots.add(ca.clone()))?;
+    Ok(roots)
 }
 
 pub(super) fn server_config(

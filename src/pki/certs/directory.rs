@@ -18,11 +18,6 @@ pub(super) const ISSUING: &str = "next/issuing";
 /// Exists once the removal of the old CAs has begun.
 pub(super) const RETIRING: &str = "next/retiring";
 
-/// Whether the new pair issues certificates.
-pub(super) fn issues_next(dir: &Path) -> bool {
-    dir.join(ISSUING).exists()
-}
-
 pub(super) fn next_stem(stem: &str) -> String {
     format!("{NEXT}/{stem}")
 }
@@ -71,7 +66,7 @@ fn blocks(text: &str, label: &str) -> Vec<String> {
 pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
     let read = |name: &str| read_text(dir.join(name));
     let authority = |stem: &str| {
-        let next = issues_next(dir) && dir.join(next_stem(stem) + ".key").exists();
+        let next = dir.join(ISSUING).exists() && dir.join(next_stem(stem) + ".key").exists();
         let of = if next { next_stem(stem) } else { stem.to_owned() };
         let first = certificates(dir, &of)?.into_iter().next();
         let none = || CertsError::Content(dir.join(format!("{of}.pem")));

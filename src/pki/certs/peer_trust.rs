@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rustls::Error;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
 use super::credentials_error::CredentialsError;
@@ -16,7 +17,7 @@ use super::revocations::Revocations;
 use crate::pki::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::pki::company::{CaBundle, CompanyError, PeerName};
 use crate::pki::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
-use crate::pki::tls::{Clock, acceptor_verifier, client_config, dialer_verifier, server_config};
+use crate::pki::tls::{Clock, client_config, provider, roots_of, server_config};
 use crate::types::{ClusterId, NodeId};
 
 /// The names of the bundles in logs and metrics.
@@ -48,6 +49,7 @@ pub(super) struct OwnTrust {
     cas: Vec<CertificateDer<'static>>,
     lists: Vec<(String, UnixTime)>,
     revoked: Arc<Revocations>,
+    /// Verifies their chains, but not their names.
     dialers: Arc<dyn ClientCertVerifier>,
     acceptors: Arc<WebPkiServerVerifier>,
 }
@@ -58,19 +60,18 @@ impl OwnTrust {
         cas: Vec<CertificateDer<'static>>,
         crls: &[CertificateRevocationListDer<'static>],
     ) -> Result<Self, CredentialsError> {
-        let mut roots = RootCertStore::empty();
-        for ca in &cas {
-            roots.add(ca.clone()).map_err(|error| CredentialsError::Trust(error.to_string()))?;
-        }
+        let roots = Arc::new(roots_of(&cas).map_err(|error| CredentialsError::Trust(error.to_string()))?);
+        let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
+        let acceptors = WebPkiServerVerifier::builder_with_provider(roots, provider());
+        let unusable = |error: VerifierBuilderError| CredentialsError::Trust(error.to_string());
 
-        let roots = Arc::new(roots);
         Ok(Self {
             cluster,
             cas,
             lists: expiry::lists(OWN_CA, crls),
             revoked: Arc::new(Revocations::new(crls, &[])),
-            dialers: dialer_verifier(Arc::clone(&roots), crls)?,
-            acceptors: acceptor_verifier(roots, crls)?,
+            dialers: dialers.with_crls(crls.to_vec()).build().map_err(unusable)?,
+            acceptors: acceptors.with_crls(crls.to_vec()).build().map_err(unusable)?,
         })
     }
 

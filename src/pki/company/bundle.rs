@@ -18,7 +18,7 @@ use super::error::CompanyError;
 use super::pem::Pem;
 use super::verifier::{Chain, Usage, refusal};
 use crate::pki::certs::expiry::{self, End};
-use crate::pki::tls::{base_provider, verify_without_dates};
+use crate::pki::tls::{base_provider, roots_of, verify_without_dates};
 
 /// Why a certificate whose status is unknown is refused.
 pub(crate) const NO_LIST: &str =
@@ -121,10 +121,7 @@ impl CaBundle {
             withdrawn = drop_revoked(&mut cas, |ca| is_listed(ca, &parsed_crls));
         }
 
-        let mut roots = RootCertStore::empty();
-        for certificate in &cas {
-            roots.add(certificate.clone()).map_err(|error| ca.error(error))?;
-        }
+        let roots = roots_of(&cas).map_err(|error| ca.error(error))?;
         for (root, certificate) in roots.roots.iter().zip(&cas).filter(|_| crl.is_some()) {
             if !parsed_crls.iter().any(|list| list.issuer() == &*root.subject) {
                 return Err(CompanyError::MissingList(subject(certificate)));

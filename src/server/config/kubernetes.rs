@@ -12,6 +12,7 @@ use super::operator::{self, CONFIG_MAP, OPERATOR};
 use super::origins::FROM_KUBERNETES;
 use super::settings::Settings;
 use crate::os::addresses::has_only_ipv6;
+use crate::pki::identity::is_name;
 
 /// The value of `[peers] from`.
 const KUBERNETES: &str = "kubernetes";
@@ -219,10 +220,7 @@ fn plain_number(text: &str) -> Option<u64> {
 }
 
 fn is_label(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let all = text.bytes().all(|byte| plain(byte) || byte == b'-');
-    let ends = !text.starts_with('-') && !text.ends_with('-');
-    all && ends && (1..=63).contains(&text.len())
+    is_name(text) && !text.starts_with('-') && !text.ends_with('-')
 }
 
 #[cfg(test)]
