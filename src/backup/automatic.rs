@@ -124,26 +124,6 @@ impl Series {
         Ok(all_but_newest(self.confirmed(store)?, 1))
     }
 
-    /// What to tell the operator if this cluster id has automatic backups with the names of releases before 0.2.0.
-    /// Those name no founding, so they may be all that is left of another one, and no node deletes them.
-    pub(crate) fn advice_on_older_names(self, store: &BackupStore) -> Option<String> {
-        let mut older = store.list().ok()?.whole;
-        older.retain(|Listed { id, info, .. }| {
-            let name = id.as_str().strip_prefix(BackupId::UNCONFIRMED).unwrap_or(id.as_str());
-            let generated = format!("auto-{:015}-index-{}", info.time_us / 1000, info.applied.index);
-            info.cluster == self.cluster && name == generated
-        });
-
-        let example = &older.first()?.id;
-        let bytes: u64 = older.iter().map(|backup| backup.size).sum();
-        Some(format!(
-            "automatic backups with the names of an earlier release take {bytes} bytes ({} in all, such as \
-             {example}). They do not count for `keep` and are not deleted even if the log needs their space, so the \
-             disk may fill up. Delete those that you no longer need with `backup delete NAME`, or move them away",
-            older.len()
-        ))
-    }
-
     fn confirmed(self, store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
         let mut all = self.all(store)?;
         all.retain(|backup| !backup.id.is_unconfirmed());
@@ -326,21 +306,5 @@ mod tests {
         expected.sort();
         let found = store.list().expect("readable").whole;
         assert_eq!(Vec::from_iter(found.into_iter().map(|backup| backup.id)), expected);
-    }
-
-    #[test]
-    fn the_operator_is_told_of_backups_with_the_older_names() {
-        let (_dir, store) = store(LIMITS);
-        make(&store, OWN, 5, true);
-        make_named(&store, id("auto-before-upgrade"), 1, 1);
-        assert_eq!(OWN.advice_on_older_names(&store), None);
-
-        let of_0_1_13 = "auto-000000000000007-index-1";
-        for name in [of_0_1_13, &format!("unconfirmed-{of_0_1_13}")] {
-            make_named(&store, id(name), 1, 7000);
-        }
-        let advice = OWN.advice_on_older_names(&store).expect("advice");
-        assert!(["2 in all", of_0_1_13, "backup delete"].iter().all(|words| advice.contains(words)), "{advice}");
-        assert_eq!(Series { cluster: ClusterId([8; 16]), ..OWN }.advice_on_older_names(&store), None);
     }
 }

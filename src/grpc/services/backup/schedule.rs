@@ -30,8 +30,6 @@ struct Remembered {
     since: Option<SystemTime>,
     /// When this node last made a confirmed one.
     made: Option<Instant>,
-    /// Whether the directory was read since the start.
-    has_looked: bool,
 }
 
 /// Spaces out attempts that fail after the state has begun to write itself, since each costs up to a whole copy.
@@ -143,18 +141,13 @@ impl BackupServiceImpl {
     async fn make_if_due(
         &self,
         automatic: Automatic,
-        Remembered { since, made, has_looked }: &mut Remembered,
+        Remembered { since, made }: &mut Remembered,
         retries: &mut Retries,
     ) -> Result<Option<Duration>, Status> {
         let index = self.node.applied_index();
         let now = SystemTime::now();
         let disk = self.disk();
-        let is_first = !*has_looked;
         let looked = blocking(move || {
-            // A failed backup names them too, but by then the log may lack its space.
-            if is_first && let Some(advice) = disk.series.advice_on_older_names(&disk.store) {
-                tracing::warn!(dir = %disk.store.dir().display(), "{advice}");
-            }
             // Each look does so, since a share may be mounted over the empty directory at any time.
             disk.series.rename_lost(&disk.store);
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
@@ -169,7 +162,6 @@ impl BackupServiceImpl {
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
         let (mut due, free) = looked.inspect_err(|_| mark_due())?;
         retries.free = free;
-        *has_looked = true;
 
         // A file server whose clock is far ahead would make each backup due as soon as the last one is written.
         if let Some(made) = made.filter(|_| due.newest > Some(now)) {
