@@ -102,8 +102,6 @@ const _: () = assert!(size_of::<Head>() == HEAD_LEN);
 /// Why bytes are not the head of a backup that this release can read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HeadError {
-    #[error("the head is incomplete")]
-    Incomplete,
     #[error("it is not a backup")]
     Magic,
     #[error("the checksum of its head does not match")]
@@ -145,7 +143,7 @@ impl Head {
     /// # Errors
     /// What is wrong with the bytes, as a sentence.
     pub(super) fn open(bytes: &[u8; HEAD_LEN]) -> Result<Self, HeadError> {
-        let head = Self::read_from_bytes(bytes).map_err(|_| HeadError::Incomplete)?;
+        let head: Self = zerocopy::transmute!(*bytes);
         if head.magic != MAGIC {
             return Err(HeadError::Magic);
         }

@@ -12,7 +12,6 @@ use crate::concurrency::lock;
 const SLICE: Duration = Duration::from_millis(20);
 
 /// The rate that all jobs of a node share, so that disk and network stay free for the log.
-#[derive(Debug)]
 struct Gate {
     bytes_per_second: u64,
     next: Mutex<Instant>,
@@ -42,14 +41,8 @@ impl Space {
     }
 }
 
-impl std::fmt::Debug for Space {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Space").finish_non_exhaustive()
-    }
-}
-
 /// A job on a backup.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Job {
     gate: Arc<Gate>,
     cancelled: Arc<AtomicBool>,
@@ -89,9 +82,7 @@ impl Job {
         self.space.as_ref().map_or(0, |space| space.written.load(Ordering::Relaxed))
     }
 
-    /// Counts `bytes` that were written outside the rate limit.
-    #[cfg(feature = "grpc")]
-    #[cfg_attr(not(feature = "conveyor"), allow(dead_code))]
+    /// Counts `bytes` that were written, without waiting for the rate limit.
     pub(crate) fn note_written(&self, bytes: usize) {
         if let Some(space) = &self.space {
             space.note(bytes, 0);
@@ -114,7 +105,7 @@ impl Job {
     /// If it was.
     pub(crate) fn go_on(&self) -> io::Result<()> {
         if self.cancelled.load(Ordering::Relaxed) {
-            return Err(cancelled());
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the operation was cancelled"));
         }
         match &self.space {
             Some(space) if space.refused.load(Ordering::Relaxed) => Err(io::ErrorKind::StorageFull.into()),
@@ -132,9 +123,7 @@ impl Job {
     /// # Errors
     /// If the job was cancelled.
     pub(crate) fn step(&self, bytes: usize) -> io::Result<()> {
-        if let Some(space) = &self.space {
-            space.note(bytes, 0);
-        }
+        self.note_written(bytes);
 
         let until = {
             let mut next = lock(&self.gate.next);
@@ -154,10 +143,6 @@ impl Job {
             std::thread::sleep(left.min(SLICE));
         }
     }
-}
-
-pub(super) fn cancelled() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the operation was cancelled")
 }
 
 /// A reader that belongs to a job. [`Job::watched`] creates it.

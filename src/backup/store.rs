@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use rustix::fs::OFlags;
+use zerocopy::IntoBytes;
 
 use super::compression::{BUFFER, BackupLimits, Compression};
 use super::error::BackupError;
@@ -25,7 +26,7 @@ use crate::state_machine::ignores_values;
 pub(super) const SUFFIX: &str = ".snapshot";
 
 /// A directory of backups.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct BackupStore {
     dir: PathBuf,
     limits: BackupLimits,
@@ -101,9 +102,9 @@ impl BackupStore {
     /// # Errors
     /// If there is none of this name, or it is damaged.
     pub(crate) fn read(&self, id: &BackupId) -> Result<BackupReader, BackupError> {
-        let (mut file, head, size) = self.open_file(id)?;
+        let (file, head, size) = self.open_file(id)?;
         let path = self.path(id, SUFFIX);
-        let (crc, sha256) = hash_file(&mut file).map_err(|error| self.fail(&path, error))?;
+        let (crc, sha256) = hash_file(&head, &file).map_err(|error| self.fail(&path, error))?;
         if crc != head.body().crc {
             return Err(BackupError::Damaged {
                 id: id.clone(),
@@ -329,32 +330,19 @@ impl BackupReader {
     }
 }
 
-/// Checksum of the body, and SHA-256 of the whole file.
-fn hash_file(file: &mut File) -> io::Result<(u32, [u8; 32])> {
-    file.seek(SeekFrom::Start(0))?;
-    let mut head = [0; HEAD_LEN];
-    file.read_exact(&mut head)?;
+/// Checksum of the body, and SHA-256 of the whole file, which has been read as far as its `head`.
+fn hash_file(head: &Head, file: &File) -> io::Result<(u32, [u8; 32])> {
     let mut whole = Context::new(&SHA256);
-    whole.update(&head);
+    whole.update(head.as_bytes());
 
     let mut body = crc32fast::Hasher::new();
-    let mut buffer = vec![0; BUFFER];
-    loop {
-        match file.read(&mut buffer) {
-            Ok(0) => break,
-            Ok(n) => {
-                let piece = buffer.get(..n).unwrap_or_default();
-                whole.update(piece);
-                body.update(piece);
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
+    let mut piece = Vec::with_capacity(BUFFER);
+    while file.take(BUFFER as u64).read_to_end(&mut piece)? > 0 {
+        whole.update(&piece);
+        body.update(&piece);
+        piece.clear();
     }
-
-    let mut sha256 = [0; 32];
-    sha256.copy_from_slice(whole.finish().as_ref());
-    Ok((body.finalize(), sha256))
+    Ok((body.finalize(), whole.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")))
 }
 
 #[cfg(test)]

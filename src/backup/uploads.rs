@@ -3,7 +3,6 @@
 //! Only the process knows them. Their incomplete files are removed when it ends, or at the next start.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -47,10 +46,10 @@ pub(crate) struct Upload {
 }
 
 /// The uploads of one directory.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(super) struct Uploads(Arc<Mutex<Known>>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Known {
     /// The uploads that were interrupted, with the time of the interruption.
     kept: BTreeMap<BackupId, (Arrived, Instant)>,
@@ -59,30 +58,16 @@ struct Known {
 }
 
 /// The received part of a file. Between two calls, file, hash and length agree.
-#[derive(Debug)]
 pub(super) struct Arrived {
     pub(super) partial: Partial,
     expected: Sum,
-    hash: Hash,
+    hash: Context,
     len: u64,
-}
-
-/// A hash without its bytes in `Debug`.
-struct Hash(Context);
-
-impl std::fmt::Debug for Hash {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Hash")
-    }
 }
 
 impl Arrived {
     pub(super) fn new(partial: Partial, expected: Sum) -> Self {
-        Self { partial, expected, hash: Hash(Context::new(&SHA256)), len: 0 }
-    }
-
-    fn file(&self) -> &File {
-        &self.partial.file
+        Self { partial, expected, hash: Context::new(&SHA256), len: 0 }
     }
 
     /// Receives the rest of the announced file.
@@ -100,17 +85,17 @@ impl Arrived {
             }
 
             out.write_all(piece)?;
-            self.hash.0.update(piece);
+            self.hash.update(piece);
             self.len += got as u64;
             job.step(got)?;
         }
 
         // A clone, since an interrupted upload continues the hash.
-        let sha256 = self.hash.0.clone().finish();
+        let sha256 = self.hash.clone().finish();
         if self.len != self.expected.len || sha256.as_ref() != self.expected.sha256 {
             return Err(invalid("its length or hash differs from what was announced"));
         }
-        self.file().sync_all()
+        self.partial.file.sync_all()
     }
 }
 
@@ -158,30 +143,20 @@ impl Uploads {
     /// Takes what is kept of an interrupted upload, if it ends at `from`.
     pub(super) fn resume(&self, id: &BackupId, from: u64, expected: Sum) -> Result<Arrived, BackupError> {
         let mut known = self.lock();
-        let why = match known.kept.get(id).map(|kept| &kept.0) {
+        let why = match known.kept.get(id) {
             None => "no part of it is kept; begin at 0".to_owned(),
-            Some(kept) if kept.expected != expected => {
+            Some((kept, _)) if kept.expected != expected => {
                 "the part that is kept belongs to another file; begin at 0, or use another id".to_owned()
             }
-            Some(kept) if kept.len != from => {
-                format!("{} bytes are kept; continue at that offset", kept.len)
-            }
-            Some(kept) => match kept.file().metadata() {
-                Ok(metadata) if metadata.len() == kept.len => String::new(),
-                _ => {
-                    known.kept.remove(id);
-                    "the part that was kept is damaged; begin at 0".to_owned()
+            Some((kept, _)) if kept.len != from => format!("{} bytes are kept; continue at that offset", kept.len),
+            Some(_) => match known.kept.remove(id) {
+                Some((kept, _)) if kept.partial.file.metadata().is_ok_and(|file| file.len() == from) => {
+                    return Ok(kept);
                 }
+                _ => "the part that was kept is damaged; begin at 0".to_owned(),
             },
         };
-
-        match known.kept.remove(id) {
-            Some((arrived, _)) if why.is_empty() => Ok(arrived),
-            other => {
-                known.kept.extend(other.map(|kept| (id.clone(), kept)));
-                Err(BackupError::NotGoneOn { id: id.clone(), why })
-            }
-        }
+        Err(BackupError::NotGoneOn { id: id.clone(), why })
     }
 
     /// Reserves the name for an upload.
@@ -209,26 +184,21 @@ impl UnderWay {
         if arrived.len == 0 || limits.keep_uploads == Duration::ZERO {
             return drop(arrived);
         }
-        let uploads = self.uploads.clone();
-        let mut known = uploads.lock();
+        let mut known = self.uploads.lock();
         self.let_go = known.under_way.remove(&self.id).is_some();
-        let now = Instant::now();
-        known.kept.insert(self.id.clone(), (arrived, now));
+        known.kept.insert(self.id.clone(), (arrived, Instant::now()));
         known.hold_limits(limits.max_bytes);
     }
 
     /// Remembers a complete upload.
     pub(super) fn finished(self, arrived: Arrived, listed: &Listed) {
         drop(arrived);
-        let uploads = self.uploads.clone();
-        let mut known = uploads.lock();
+        let mut known = self.uploads.lock();
         known.finished.retain(|(id, ..)| *id != self.id);
-        let finished = (self.id.clone(), self.expected, listed.clone());
-        known.finished.push_back(finished);
-        while known.finished.len() > FINISHED {
+        known.finished.push_back((self.id.clone(), self.expected, listed.clone()));
+        if known.finished.len() > FINISHED {
             known.finished.pop_front();
         }
-        drop(known);
     }
 }
 

@@ -5,6 +5,8 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use flate2::CrcReader;
+
 use super::compression::{BUFFER, BackupLimits, Compression, decompress, unwrap};
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::job::Job;
@@ -126,10 +128,11 @@ fn verify_into(
     // proves that ratio only if the body is really there.
     let has_body = input_len.is_some_and(|len| len >= body.file_len());
     let prefix_limits = if has_body { BackupLimits { max_ratio: u64::MAX, ..limits } } else { limits };
-    let mut packed = Hashed::new((&mut *input).take(body.len));
+    let mut packed = CrcReader::new((&mut *input).take(body.len));
     let unpacked = decompress(body.compression, &mut packed, prefix_limits)?;
     // One further byte shows that the state is longer than its head says.
-    let mut state = Hashed::new(unpacked.take(body.state_len.saturating_add(1)));
+    let most = body.state_len.saturating_add(1);
+    let mut state = unpacked.take(most);
     let mut watched = WithinMemory::new(&mut state, Memory::now);
     let restored = with_stored_digest(info.digest, || match job {
         // A temporary store grows with the decompressed bytes, which may be hundreds of times those of the file.
@@ -141,12 +144,12 @@ fn verify_into(
         Ok(()) => io::copy(&mut state, &mut io::sink()),
         Err(_) => Ok(0),
     };
-    let state_len = state.len;
+    let state_len = most - state.limit();
     drop(state);
     let drained = io::copy(&mut packed, &mut io::sink());
 
     // A wrong checksum explains any error of the state machine.
-    if drained.is_ok() && (packed.len != body.len || packed.crc.finalize() != body.crc) {
+    if drained.is_ok() && (packed.get_ref().limit() > 0 || packed.crc().sum() != body.crc) {
         return Err(invalid("the checksum of its content does not match"));
     }
     if state_len > body.state_len {
@@ -194,28 +197,6 @@ pub(super) fn cut_short(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => invalid("it is cut short"),
         _ => error,
-    }
-}
-
-/// Computes length and checksum of what is read.
-struct Hashed<R> {
-    input: R,
-    crc: crc32fast::Hasher,
-    len: u64,
-}
-
-impl<R> Hashed<R> {
-    fn new(input: R) -> Self {
-        Self { input, crc: crc32fast::Hasher::new(), len: 0 }
-    }
-}
-
-impl<R: Read> Read for Hashed<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let got = self.input.read(out)?;
-        self.crc.update(out.get(..got).unwrap_or_default());
-        self.len += got as u64;
-        Ok(got)
     }
 }
 

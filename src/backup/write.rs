@@ -102,7 +102,7 @@ impl BackupStore {
         expected: Sum,
         job: &Job,
         machine: &mut dyn machine::DynMachine,
-    ) -> Result<(Listed, Verified<()>), BackupError> {
+    ) -> Result<Listed, BackupError> {
         let limits = self.limits();
         limits.allow(expected.len, expected.len).map_err(|error| self.explain(id, self.dir(), error))?;
         let earlier = self.incomplete_now(id);
@@ -114,7 +114,7 @@ impl BackupStore {
         let taken = taken.and_then(|()| self.verify_and_publish(id, &arrived.partial, job, machine));
 
         match &taken {
-            Ok((listed, _)) => under_way.finished(arrived, listed),
+            Ok(listed) => under_way.finished(arrived, listed),
             Err(BackupError::Cancelled(_)) => under_way.broke_off(arrived, limits),
             // Removed before the name is released, for an upload that begins anew.
             Err(_) => drop(arrived),
@@ -140,7 +140,7 @@ impl BackupStore {
         arrived: &Partial,
         job: &Job,
         machine: &mut dyn machine::DynMachine,
-    ) -> Result<(Listed, Verified<()>), BackupError> {
+    ) -> Result<Listed, BackupError> {
         let limits = self.limits();
         let explain = |error| self.explain_write(id, &arrived.path, error);
         let (how, plain) = unwrap(rewound(&arrived.file).map_err(explain)?, limits).map_err(explain)?;
@@ -151,16 +151,9 @@ impl BackupStore {
         }
 
         let Partial { file, path, .. } = unpacked.as_ref().unwrap_or(arrived);
-        let verified = verify_for(file, how, job, machine, limits).map_err(explain)?;
+        let Verified { size, info, compression, .. } = verify_for(file, how, job, machine, limits).map_err(explain)?;
         self.publish(id, path, job)?;
-
-        let listed = Listed {
-            id: id.clone(),
-            size: verified.size,
-            info: verified.info.clone(),
-            compression: verified.compression,
-        };
-        Ok((listed, verified))
+        Ok(Listed { id: id.clone(), size, info, compression })
     }
 
     fn begin_file(&self, id: &BackupId, suffix: &str) -> Result<Partial, BackupError> {
@@ -228,7 +221,9 @@ impl BackupStore {
         })?;
         // A node that has crashed may not come back. If its files were always removed sooner, two nodes that cannot see
         // each other's locks could keep each other from ever finishing.
-        self.remove_leftovers(id);
+        for left in self.incomplete(id).unwrap_or_default().iter().filter(|left| !is_in_use(left)) {
+            let _ = remove_unlocked(left);
+        }
         Ok(())
     }
 
@@ -236,15 +231,6 @@ impl BackupStore {
     fn incomplete_now(&self, id: &BackupId) -> Vec<(PathBuf, Option<u64>)> {
         let paths = self.incomplete(id).unwrap_or_default();
         paths.iter().map(|path| (path.clone(), len_of(path))).collect()
-    }
-
-    /// Removes the incomplete files of this backup that are not locked.
-    fn remove_leftovers(&self, id: &BackupId) {
-        for left in self.incomplete(id).unwrap_or_default() {
-            if !is_in_use(&left) {
-                let _ = remove_unlocked(&left);
-            }
-        }
     }
 
     /// As [`explain`](Self::explain), for an incomplete file, which another node may have removed.

@@ -61,10 +61,10 @@ impl StateMachine for Checksum {
             return Err(io::Error::new(io::ErrorKind::InvalidData, OwnError).into());
         }
 
-        let mut state = Hashed::new(reader);
+        let mut state = CrcReader::new(reader);
         let copied = io::copy(&mut state, &mut io::sink());
-        self.read.store(state.len, Ordering::Relaxed);
-        self.crc = state.crc.finalize();
+        self.read.store(state.crc().amount().into(), Ordering::Relaxed);
+        self.crc = state.crc().sum();
         copied.map(drop).map_err(RestoreError::Io)
     }
 
@@ -87,7 +87,7 @@ fn create(store: &BackupStore, state: &[u8], how: Compression) -> Result<Listed,
 }
 
 fn upload(store: &BackupStore, file: &[u8], mut machine: Checksum) -> Result<Listed, BackupError> {
-    store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), &mut machine).map(|(listed, _)| listed)
+    store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), &mut machine)
 }
 
 /// Each reader also compares the digest of the state with that in the head.

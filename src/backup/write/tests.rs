@@ -38,8 +38,7 @@ fn bytes(store: &BackupStore, name: &str) -> Vec<u8> {
 
 fn sent(store: &BackupStore, name: &str, bytes: &[u8]) -> Result<Listed, BackupError> {
     let input = &mut &*bytes;
-    let taken = store.receive(&id(name), (0, input), sum(bytes), &job(), &mut RouterStateMachine::new());
-    taken.map(|(listed, _)| listed)
+    store.receive(&id(name), (0, input), sum(bytes), &job(), &mut RouterStateMachine::new())
 }
 
 #[test]
@@ -287,8 +286,7 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
 
             let failed = if is_upload {
                 let mut machine = RouterStateMachine::new();
-                let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), &mut machine);
-                taken.map(|(listed, _)| listed)
+                store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), &mut machine)
             } else {
                 let check = |_: &mut dyn Read| Err(std::io::Error::other("never asked"));
                 store.create(&id("a"), Box::new(fails), Compression::None, &job(), check)

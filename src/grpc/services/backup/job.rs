@@ -37,28 +37,23 @@ impl JobCall {
         let Self { permit, job, until } = self;
         let waits = job.cancel_on_drop();
         let span = tracing::Span::current();
-        let work = tokio::task::spawn_blocking(move || {
+        let mut work = tokio::task::spawn_blocking(move || {
             let done = span.in_scope(|| work(&job));
             drop(permit);
             done
         });
 
-        let mut work = std::pin::pin!(work);
         let in_time = match until {
             Some(until) => timeout_at(until.into(), &mut work).await.ok(),
             None => Some((&mut work).await),
         };
-        let late = in_time.is_none();
-        let done = match in_time {
-            Some(done) => done,
-            None => {
-                drop(waits);
-                work.await
-            }
-        };
+        if let Some(done) = in_time {
+            return done.map_err(|panic| internal(&panic))?;
+        }
 
-        match done.map_err(|panic| internal(&panic))? {
-            Err(cancelled) if late && cancelled.code() == Code::Cancelled => Err(too_late()),
+        drop(waits);
+        match work.await.map_err(|panic| internal(&panic))? {
+            Err(cancelled) if cancelled.code() == Code::Cancelled => Err(too_late()),
             // The work may still have finished after the deadline.
             done => done,
         }

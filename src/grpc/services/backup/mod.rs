@@ -7,7 +7,6 @@
 mod attempt;
 pub(crate) mod errors;
 mod job;
-mod names;
 mod preparation;
 mod restore;
 mod schedule;
@@ -25,8 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::{
-    Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression, FORMAT_VERSION, Job, Listed,
-    Series, Waiting,
+    Automatic, BackupError, BackupId, BackupIdError, BackupInfo, BackupLimits, BackupStore, Compression,
+    FORMAT_VERSION, Job, Listed, Series, Waiting,
 };
 use crate::core::Versions;
 use crate::error::ReadError;
@@ -49,7 +48,6 @@ use crate::grpc::status::{invalid, overloaded, unread, wait};
 use attempt::Attempt;
 use errors::explain;
 use job::{JobCall, blocking};
-use names::{default_name, parse_id};
 use preparation::Preparation;
 use space::{Disk, Trigger};
 
@@ -115,7 +113,7 @@ pub struct BackupServiceImpl {
 
 impl std::fmt::Debug for BackupServiceImpl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BackupServiceImpl").field("store", &self.store).finish_non_exhaustive()
+        f.debug_struct("BackupServiceImpl").field("dir", &self.store.dir()).finish_non_exhaustive()
     }
 }
 
@@ -188,7 +186,7 @@ impl BackupServiceImpl {
         let cut = self.freeze().await?;
         let id = match id {
             Some(id) => id,
-            None => default_name(cut.id.index, cut.time_us)?,
+            None => default_name(&cut).map_err(|error| errors::internal(&error))?,
         };
         self.write(id, cut, compression, call, Trigger::Call, Arc::default()).await
     }
@@ -374,6 +372,15 @@ fn remove_replaced(Disk { store, series, .. }: &Disk, made: &Listed, log_start: 
             Err(error) => tracing::warn!(%error, "a replaced backup was not removed"),
         }
     }
+}
+
+/// A name that sorts by age and shows the index.
+fn default_name(cut: &FrozenState) -> Result<BackupId, BackupIdError> {
+    format!("at-{:015}-index-{}", cut.time_us / 1000, cut.id.index).parse()
+}
+
+fn parse_id(text: &str) -> Result<BackupId, Status> {
+    text.parse().map_err(|error: BackupIdError| invalid("snapshot_id", error.to_string()))
 }
 
 /// Begins the line of a call on the backup `name`, which has not been checked yet.

@@ -65,15 +65,13 @@ async fn send_file(
         let pace = job.another();
         let read = tokio::task::spawn_blocking(move || {
             let data = reader.chunk(at, CHUNK)?;
-            pace.step(data.len())?;
-            Ok::<_, io::Error>((reader, data))
+            // A file that was truncated meanwhile would be an endless stream of empty chunks.
+            if data.is_empty() && at < size {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+            }
+            pace.step(data.len()).map(|()| (reader, data))
         });
-        let read = read.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        // A file that was truncated meanwhile would be an endless stream of empty chunks.
-        let read = read.and_then(|(reader, data)| {
-            if data.is_empty() && at < size { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok((reader, data)) }
-        });
-        let (next, data) = match read {
+        let (next, data) = match read.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
             Ok(read) => read,
             Err(error) => {
                 let lost = damaged(&id, format!("snapshot {id} cannot be read further: {error}"));
@@ -164,7 +162,7 @@ impl BackupServiceImpl {
             drop(permit);
             Ok(match (arriving.wrong, taken) {
                 (Some(wrong), _) => Err(wrong),
-                (None, Ok((listed, _))) => Ok(listed),
+                (None, Ok(listed)) => Ok(listed),
                 (None, Err(BackupError::Full { .. })) => Err(disk.too_full(expected.len, &job, Trigger::Call)),
                 (None, Err(error)) => Err(no_backup(&error)),
             })

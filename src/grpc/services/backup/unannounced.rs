@@ -4,6 +4,7 @@ use std::io::{self, Seek, Write};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use data_encoding::HEXLOWER;
 use tokio::sync::mpsc;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -65,10 +66,8 @@ impl BackupServiceImpl {
             }
 
             file.rewind().map_err(broken)?;
-            let mut sha256 = [0; 32];
-            sha256.copy_from_slice(hash.finish().as_ref());
-            let start = sha256.iter().take(8).map(|byte| format!("{byte:02x}"));
-            let id = parse_id(&format!("uploaded-{}", start.collect::<String>()))?;
+            let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
+            let id = parse_id(&format!("uploaded-{}", HEXLOWER.encode(&sha256[..8])))?;
 
             let listed = store.list().map_err(|error| explain(&error))?;
             if let Some(known) = listed.whole.into_iter().find(|known| known.id == id) {
@@ -79,7 +78,7 @@ impl BackupServiceImpl {
             let taken = store.receive(&id, (0, &mut file), sum, job, &mut replica.state().machine);
             drop(file);
             match taken {
-                Ok((listed, _)) => Ok(listed),
+                Ok(listed) => Ok(listed),
                 Err(BackupError::Full { .. }) => Err(disk.too_full(2 * len, job, Trigger::Call)),
                 Err(error) => Err(no_backup(&error)),
             }
