@@ -3,12 +3,10 @@
 mod greeting;
 
 use std::error::Error;
-use std::future::Future;
 use std::io;
+use std::iter::successors;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -18,7 +16,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint};
@@ -108,7 +105,12 @@ pub(crate) async fn connect_with(
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
 
-    settings.connect_with_connector(Connector { transport, wrap }).await.map_err(|error| {
+    let connector = tower::service_fn(move |uri: Uri| {
+        let transport = transport.clone();
+        let wrap = Arc::clone(&wrap);
+        async move { wrap(dial(&uri, transport).await?).map(TokioIo::new) }
+    });
+    settings.connect_with_connector(connector).await.map_err(|error| {
         let endpoint = endpoint.to_owned();
         match not_accepted(&error) {
             Some(why) => ConnectError::Certificate { endpoint, why },
@@ -133,16 +135,11 @@ struct NotAccepted(String);
 
 /// Finds [`NotAccepted`] among the causes of an error.
 fn not_accepted(error: &(dyn Error + 'static)) -> Option<String> {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
+    successors(Some(error), |&error| error.source()).find_map(|error| {
         // The error inside an I/O error is not its source.
-        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        if let Some(NotAccepted(why)) = inner.and_then(|inner| inner.downcast_ref()) {
-            return Some(why.clone());
-        }
-        cause = error.source();
-    }
-    None
+        let inner = error.downcast_ref::<io::Error>()?.get_ref()?;
+        inner.downcast_ref().map(NotAccepted::to_string)
+    })
 }
 
 /// Turns a TLS error about a certificate into [`NotAccepted`].
@@ -235,12 +232,8 @@ fn parse_endpoint(endpoint: &str) -> Result<Uri, ConnectError> {
 }
 
 /// The last cause of an error; tonic's own text is only "transport error".
-fn root_cause(error: &dyn Error) -> String {
-    let mut last = error;
-    while let Some(source) = last.source() {
-        last = source;
-    }
-    last.to_string()
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    successors(error.source(), |&error| error.source()).last().unwrap_or(error).to_string()
 }
 
 /// A byte stream, encrypted or not.
@@ -254,27 +247,6 @@ enum Transport {
     Plain,
     Tls(ClientTls),
     Unix(PathBuf),
-}
-
-#[derive(Clone)]
-struct Connector {
-    transport: Transport,
-    wrap: Wrap,
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Stream>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { transport, wrap } = self.clone();
-        Box::pin(async move { wrap(dial(&uri, transport).await?).map(TokioIo::new) })
-    }
 }
 
 async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {

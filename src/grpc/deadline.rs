@@ -28,7 +28,7 @@ const LONG_MARGIN: Duration = Duration::from_secs(1);
 /// The deadline of a long call: that of the `grpc-timeout` header without an upper limit, or none. A tenth is
 /// reserved, at most a second.
 pub(crate) fn asked<T>(request: &Request<T>) -> Option<Instant> {
-    let asked = header(request)?;
+    let asked = timeout(request.metadata().as_ref())?;
     Instant::now().checked_add(asked - LONG_MARGIN.min(asked / 10))
 }
 
@@ -52,7 +52,7 @@ impl Deadline {
         Self {
             // Calls whose connection is unknown might share one.
             connection: connection_of(request).or(Some(u64::MAX)),
-            ..Self::after(Instant::now(), header(request))
+            ..Self::after(Instant::now(), timeout(request.metadata().as_ref()))
         }
     }
 
@@ -133,10 +133,6 @@ pub(super) fn expired() -> Status {
 
 fn timeout(headers: &HeaderMap) -> Option<Duration> {
     parse(headers.get(&GRPC_TIMEOUT)?.to_str().ok()?)
-}
-
-fn header<T>(request: &Request<T>) -> Option<Duration> {
-    timeout(request.metadata().as_ref())
 }
 
 /// Parses `TimeoutValue TimeoutUnit` of the gRPC protocol: at most eight digits and a letter.

@@ -11,9 +11,6 @@ use tonic::{Code, Status};
 
 use crate::proto::{self, Certainty};
 
-#[cfg(feature = "grpc")]
-pub(crate) use encoding::{RetryInfo, with_detail, with_details};
-
 /// The messages of google.rpc and google.protobuf that carry details.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RpcStatus {
@@ -159,28 +156,15 @@ details! {
     ChangeRefused HandOverRefused RoleRequired Unsupported ReplicaFailed Compacted BackupFailed
 }
 
-/// Encoding, for servers.
 #[cfg(feature = "grpc")]
-mod encoding {
-    use prost::{Message, Name};
-    use tonic::{Code, Status};
+pub(super) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
+    let status = RpcStatus { code: code as i32, message: message.clone(), details };
+    Status::with_details(code, message, status.encode_to_vec().into())
+}
 
-    use super::{Any, RpcStatus};
-
-    #[derive(Clone, PartialEq, Message)]
-    pub(crate) struct RetryInfo {
-        #[prost(message, optional, tag = "1")]
-        pub(crate) retry_delay: Option<prost_types::Duration>,
-    }
-
-    pub(crate) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
-        let status = RpcStatus { code: code as i32, message: message.clone(), details };
-        Status::with_details(code, message, status.encode_to_vec().into())
-    }
-
-    pub(crate) fn with_detail<M: Message + Name>(code: Code, message: String, detail: &M) -> Status {
-        with_details(code, message, vec![Any::new(&M::full_name(), detail)])
-    }
+#[cfg(feature = "grpc")]
+pub(crate) fn with_detail<M: Message + Name>(code: Code, message: String, detail: &M) -> Status {
+    with_details(code, message, vec![Any::new(&M::full_name(), detail)])
 }
 
 #[cfg(all(test, feature = "grpc"))]

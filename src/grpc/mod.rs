@@ -23,7 +23,6 @@
 //!
 //! The feature `client` alone includes only what clients need.
 
-pub(crate) mod at_least;
 mod call_failure;
 mod connect;
 #[cfg(feature = "grpc")]
@@ -91,6 +90,9 @@ pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";
 pub(crate) const WATCH_AFTER_KEY: &str = "/conveyor.raft.v1.MachineStreams/WatchAfterKey";
 /// The metadata by which a node says that it serves [`RUN_STREAM`].
 pub(crate) const TAKES_RUNS: &str = "conveyor-raft-runs";
+/// The metadata with the index that the first state of a watch should reflect. Only a node of 0.2.0 reads it, since its
+/// watches begin with whatever it has applied.
+pub(crate) const AT_LEAST_INDEX: &str = "conveyor-raft-at-least-index";
 /// The metadata in which a typed client names the newest version of its state machine.
 pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";
 /// The metadata by which a client says that it has converted its commands or its query from JSON.

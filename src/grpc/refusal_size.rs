@@ -43,8 +43,7 @@ pub(super) fn bound_status(headers: &mut HeaderMap) {
 /// Cuts a text to [`MAX_TEXT`] bytes, and marks that.
 pub(super) fn shorten_text(text: &mut String) {
     if text.len() > MAX_TEXT {
-        let end = (0..=MAX_TEXT - ELLIPSIS.len()).rev().find(|end| text.is_char_boundary(*end));
-        text.replace_range(end.unwrap_or(0).., ELLIPSIS);
+        text.replace_range(text.floor_char_boundary(MAX_TEXT - ELLIPSIS.len()).., ELLIPSIS);
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, Service, StdError, http};
 use tonic::service::interceptor::InterceptedService;
@@ -79,10 +79,11 @@ pub struct Edge {
     /// Has a receiver for each connection that is being served.
     serving: watch::Sender<()>,
     /// The tasks that own the listeners.
-    accepting: Vec<JoinHandle<()>>,
+    accepting: JoinSet<()>,
     connections: Arc<Connections>,
     go_away: Arc<GoAway>,
-    helpers: Vec<AbortHandle>,
+    /// The other tasks, which end when this is dropped.
+    _helpers: JoinSet<()>,
     /// Ends streams when the edge closes.
     pub(crate) closing: watch::Sender<bool>,
     /// The replica that the node becomes after a restore. None without backups.
@@ -164,10 +165,7 @@ impl Edge {
         self.closing.send_replace(true);
         self.go_away.close();
         // Frees the address, and removes the file of a unix socket.
-        for accepting in &mut self.accepting {
-            accepting.abort();
-            let _ = accepting.await;
-        }
+        self.accepting.shutdown().await;
         if tokio::time::timeout(DRAIN, self.serving.closed()).await.is_err() {
             tracing::info!("calls still in progress are cut off");
         }
@@ -202,8 +200,7 @@ impl Prepared {
         let connections = Arc::clone(&self.edge.connections);
         let accepting =
             accept::accept(port.listener, port.security, port.limit, connections, Arc::clone(&self.overload), serve);
-        let accepting = accepting.instrument(self.labels.span());
-        self.edge.accepting.push(tokio::spawn(accepting));
+        self.edge.accepting.spawn(accepting.instrument(self.labels.span()));
     }
 
     /// Serves all services on all ports.
@@ -242,14 +239,9 @@ impl Port {
 
 impl Drop for Edge {
     fn drop(&mut self) {
-        for task in &self.accepting {
-            task.abort();
-        }
+        self.accepting.abort_all();
         self.go_away.close();
         self.connections.end();
-        for helper in &self.helpers {
-            helper.abort();
-        }
     }
 }
 
@@ -542,13 +534,17 @@ impl EdgeBuilder {
         let names = self.health_names();
         let closing = watch::Sender::new(false);
         let go_away = GoAway::new(node.labels(), self.max_connection_age);
-        let (health, reporting) = health::start(node, trust.clone(), names, go_away.clone(), &closing);
-        let mut helpers = background(trust.clone(), backup.clone(), node.labels().span());
-        helpers.push(reporting);
+        let mut helpers = JoinSet::new();
+        let health = health::start(node, trust.clone(), names, go_away.clone(), &closing, &mut helpers);
 
         let overload = Overload::new(node.labels(), limits.max_streams);
-        let regulating = Arc::clone(&overload).run().instrument(node.labels().span());
-        helpers.push(tokio::spawn(regulating).abort_handle());
+        helpers.spawn(Arc::clone(&overload).run().instrument(node.labels().span()));
+        if let Some(trust) = trust.clone() {
+            helpers.spawn(async move { trust.watch_expiry().await }.instrument(node.labels().span()));
+        }
+        if let Some(backup) = backup.clone() {
+            helpers.spawn(backup.run().instrument(node.labels().span()));
+        }
 
         let mut ports = vec![Port {
             listener,
@@ -575,10 +571,10 @@ impl EdgeBuilder {
                 address,
                 trust,
                 serving: watch::Sender::new(()),
-                accepting: Vec::new(),
+                accepting: JoinSet::new(),
                 connections,
                 go_away,
-                helpers,
+                _helpers: helpers,
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
                 session_ids: handlers.session_ids.clone(),
@@ -686,14 +682,6 @@ fn reflect(others: Reflection<'static>, roles: &Roles, limits: EdgeLimits) -> Re
     let v1alpha = tower::util::MapRequest::new(service.clone(), from_v1alpha);
     let path = route_of("grpc.reflection.v1alpha.ServerReflection");
     Ok(Routes::new(service).into_axum_router().route_service(&path, v1alpha).into())
-}
-
-/// Starts the background tasks.
-fn background(trust: Option<Arc<Trust>>, backup: Option<BackupServiceImpl>, span: tracing::Span) -> Vec<AbortHandle> {
-    let trust = trust.map(|trust| async move { trust.watch_expiry().await });
-    let trust = trust.map(|watch| tokio::spawn(watch.instrument(span.clone())));
-    let backup = backup.map(|backup| tokio::spawn(backup.run().instrument(span)));
-    trust.into_iter().chain(backup).map(|task| task.abort_handle()).collect()
 }
 
 /// TCP without TLS.

@@ -13,7 +13,7 @@ use crate::proto::{
 };
 use crate::types::Limit;
 
-use super::details::{Any, RetryInfo, with_detail, with_details};
+use super::details::{Any, with_detail, with_details};
 use super::identity::Role;
 use super::redaction::{is_disk_full, without_cause};
 use super::refusal_size::shorten_text;
@@ -218,6 +218,12 @@ pub(crate) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status
     let (code, why) =
         if late { (Code::DeadlineExceeded, "the deadline passed") } else { (Code::Unknown, "leadership was lost") };
     with_detail(code, format!("{why} {what}"), detail)
+}
+
+#[derive(prost::Message)]
+struct RetryInfo {
+    #[prost(message, optional, tag = "1")]
+    retry_delay: Option<prost_types::Duration>,
 }
 
 fn overloaded_status(detail: &Overloaded) -> Status {

@@ -17,6 +17,8 @@ use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 
+const ONE_TYPE: &str = "a node has one type of command";
+
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
 #[must_use]
@@ -166,7 +168,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         stamp: impl Fn(&Caller, &mut S::Command) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        self.host.handlers.add_stamp::<S>(stamp);
+        let stamps = &mut self.host.handlers.stamps;
+        stamps.push(Arc::new(move |caller, command| stamp(caller, command.downcast_mut().expect(ONE_TYPE))));
         self
     }
 
@@ -196,7 +199,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        self.host.handlers.add_check::<S>(check);
+        let checks = &mut self.host.handlers.checks;
+        checks.push(Arc::new(move |caller, command| check(caller, command.downcast_ref().expect(ONE_TYPE))));
         self
     }
 
@@ -221,7 +225,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         throttle: impl Fn(&Caller, &S::Command) -> Result<(), Duration> + Send + Sync + 'static,
     ) -> Self {
-        self.host.handlers.add_throttle::<S>(throttle);
+        let throttles = &mut self.host.handlers.throttles;
+        throttles.push(Arc::new(move |caller, command| throttle(caller, command.downcast_ref().expect(ONE_TYPE))));
         self
     }
 

@@ -52,13 +52,10 @@ impl<E: Error> From<E> for Failure {
     /// The error with its causes, unless its text already contains them.
     fn from(error: E) -> Self {
         let mut text = error.to_string();
-        let mut source = error.source();
-        while let Some(cause) = source {
-            let cause_text = cause.to_string();
-            if !text.contains(&cause_text) {
-                text = format!("{text}: {cause_text}");
+        for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+            if !text.contains(&cause) {
+                text = format!("{text}: {cause}");
             }
-            source = cause.source();
         }
         Self::new(text)
     }

@@ -1,9 +1,8 @@
 //! The HTTP listener for Prometheus and probes: `/metrics`, `/live`, `/ready`.
 
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_TYPE};
@@ -14,11 +13,13 @@ use metrics::{describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use tonic::codegen::http;
 use tracing::Instrument;
 
 use super::config::{Config, resolve};
 use super::failure::{Context, Failure};
 use super::host::Host;
+use crate::concurrency::lock;
 use crate::grpc::Probe;
 use crate::labels::Labels;
 use crate::node::AnyNode;
@@ -42,9 +43,7 @@ const WATCHERS: &str = "conveyor_raft_watchers";
 
 /// What a recorder without buckets writes in place of the histogram that an alert needs.
 const SUMMARY: &str = "# TYPE conveyor_raft_log_sync_duration_seconds summary";
-
-/// Returns the text of `/metrics`, if there is a recorder.
-type Render = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sync>;
+const NO_RECORDER: &str = "this program has not passed its recorder to `ServerBuilder::metrics`\n";
 
 /// Installs the recorder. Must be called before the node starts.
 pub(super) fn install() -> Result<PrometheusHandle, Failure> {
@@ -101,16 +100,10 @@ pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node:
     let Some(listener) = listener else { updating.await };
 
     let health = Arc::<Mutex<Health>>::default();
-    let scraped = (Arc::clone(&host), node.clone());
-    let render: Render = Arc::new(move || {
-        let (host, node) = scraped.clone();
-        Box::pin(async move { render(&host, &node).await })
-    });
-
     tokio::select! {
         never = updating, if host.render.is_none() => never,
         never = check_health(&node, probe, &health) => never,
-        never = answer_requests(listener, render, &health) => never,
+        never = accept(listener, &host, &node, &health) => never,
     }
 }
 
@@ -118,7 +111,7 @@ async fn check_health(node: &AnyNode, mut probe: Probe, health: &Mutex<Health>) 
     loop {
         let (live, ready) = probe.look(node, Instant::now());
         let why_not = probe.why_not();
-        *health.lock().unwrap_or_else(PoisonError::into_inner) = Health { live, ready, why_not };
+        *lock(health) = Health { live, ready, why_not };
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -130,12 +123,7 @@ async fn upkeep(recorder: PrometheusHandle) {
     }
 }
 
-/// Boxes the HTTP server, so that it is compiled once and not for each state machine.
-fn answer_requests<'a>(listener: &'a TcpListener, render: Render, health: &'a Arc<Mutex<Health>>) -> BoxFuture<'a, !> {
-    Box::pin(accept(listener, render, health))
-}
-
-async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Health>>) -> ! {
+async fn accept(listener: &TcpListener, host: &Arc<Host>, node: &AnyNode, health: &Arc<Mutex<Health>>) -> ! {
     let mut connections = JoinSet::new();
     let mut failing = false;
     loop {
@@ -158,17 +146,11 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
             }
         };
 
-        let render = Arc::clone(&render);
+        let host = Arc::clone(host);
+        let node = node.clone();
         let health = Arc::clone(health);
+        let answers = service_fn(move |request| answer(request, Arc::clone(&host), node.clone(), *lock(&health)));
         let serving = async move {
-            let answers = service_fn(|request: Request<Incoming>| {
-                let health = *health.lock().unwrap_or_else(PoisonError::into_inner);
-                let render = render();
-                async move {
-                    let path = request.uri().path();
-                    Ok::<_, !>(answer(request.method(), path, render, health).await)
-                }
-            });
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)
@@ -181,6 +163,7 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
     }
 }
 
+/// The text of `/metrics`, if there is a recorder.
 async fn render(host: &Host, node: &AnyNode) -> Option<String> {
     let render = host.render.as_ref()?;
     update_state_metrics(host, node).await;
@@ -247,48 +230,30 @@ async fn update_state_metrics(host: &Host, node: &AnyNode) {
 }
 
 async fn answer(
-    method: &Method,
-    path: &str,
-    render: impl Future<Output = Option<String>>,
+    request: Request<Incoming>,
+    host: Arc<Host>,
+    node: AnyNode,
     health: Health,
-) -> Response<Full<Bytes>> {
-    let mut status = StatusCode::OK;
+) -> http::Result<Response<Full<Bytes>>> {
+    let path = request.uri().path();
+    let mut response = Response::builder();
     let mut kind = "text/plain; charset=utf-8";
-    let known = ["/metrics", "/live", "/ready"].contains(&path);
-    let text = match path {
-        _ if known && *method != Method::GET && *method != Method::HEAD => {
-            status = StatusCode::METHOD_NOT_ALLOWED;
-            "GET or HEAD\n".to_owned()
+    let (status, text) = match path {
+        "/metrics" | "/live" | "/ready" if ![Method::GET, Method::HEAD].contains(request.method()) => {
+            response = response.header(ALLOW, "GET, HEAD");
+            (StatusCode::METHOD_NOT_ALLOWED, "GET or HEAD\n".to_owned())
         }
-        "/metrics" => match render.await {
+        "/metrics" => match render(&host, &node).await {
             Some(text) => {
                 kind = "text/plain; version=0.0.4; charset=utf-8";
-                text
+                (StatusCode::OK, text)
             }
-            None => {
-                status = StatusCode::NOT_FOUND;
-                "this program has not passed its recorder to `ServerBuilder::metrics`\n".to_owned()
-            }
+            None => (StatusCode::NOT_FOUND, NO_RECORDER.to_owned()),
         },
-        "/live" | "/ready" => {
-            let (code, text) = health.answer(path);
-            status = code;
-            text
-        }
-        _ => {
-            status = StatusCode::NOT_FOUND;
-            "/metrics, /live, /ready\n".to_owned()
-        }
+        "/live" | "/ready" => health.answer(path),
+        _ => (StatusCode::NOT_FOUND, "/metrics, /live, /ready\n".to_owned()),
     };
-
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
-    if status == StatusCode::METHOD_NOT_ALLOWED {
-        headers.insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
-    }
-    response
+    response.status(status).header(CONTENT_TYPE, kind).body(Full::from(text))
 }
 
 #[cfg(test)]

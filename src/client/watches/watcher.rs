@@ -23,7 +23,7 @@ use crate::client::error::ClientError;
 use crate::client::failures::is_missing_route;
 use crate::client::retry::NO_ANSWER;
 use crate::grpc::details::is_final;
-use crate::grpc::{WATCH_AFTER_KEY, WATCH_STREAM, at_least, detail, founding};
+use crate::grpc::{AT_LEAST_INDEX, WATCH_AFTER_KEY, WATCH_STREAM, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::machine_watch_response::Event;
 use crate::proto::{
@@ -291,7 +291,7 @@ impl MachineWatcher {
             self.founding
         } else {
             let (index, founding) = self.client.inner.foundings.latest();
-            at_least::write(request.metadata_mut(), index);
+            request.metadata_mut().insert(AT_LEAST_INDEX, index.into());
             founding
         };
         if let Some(founding) = founding {

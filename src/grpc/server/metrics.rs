@@ -1,13 +1,10 @@
 //! Metrics of calls, by method and status code.
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Instant;
 
-use bytes::Bytes;
-use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
 use prost::Message;
 use prost_types::FileDescriptorSet;
@@ -176,43 +173,20 @@ impl Call {
             self.end(status.code());
             return response;
         }
-        response.map(|inner| Body::new(MeasuredBody { inner, call: self }))
+
+        let (head, body) = response.into_parts();
+        let body = body.inspect_frame(move |frame| {
+            if let Some(trailers) = frame.trailers_ref() {
+                self.end(Status::from_header_map(trailers).map_or(Code::Unknown, |status| status.code()));
+            }
+        });
+        http::Response::from_parts(head, Body::new(body))
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
-    }
-}
-
-/// A response body; its trailers have the status.
-struct MeasuredBody {
-    inner: Body,
-    call: Call,
-}
-
-impl http_body::Body for MeasuredBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let polled = Pin::new(&mut self.inner).poll_frame(context);
-        if let Poll::Ready(Some(Ok(frame))) = &polled
-            && let Some(trailers) = frame.trailers_ref()
-        {
-            let status = Status::from_header_map(trailers);
-            self.call.end(status.map_or(Code::Unknown, |status| status.code()));
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
     }
 }
 

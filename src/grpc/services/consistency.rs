@@ -55,21 +55,22 @@ impl Wanted {
 
     async fn check<S>(&self, node: &RaftNode<S>) -> Result<ReadOptions, Status> {
         let index = self.options.at_least_index;
-        let mut options = options(node, self.options.consistency(), index, self.deadline).await?;
+        let consistency = wanted(self.options.consistency(), index)?;
+        if matches!(consistency, ReadConsistency::Local | ReadConsistency::AtLeast(0)) {
+            check_confirmed(node, self.deadline).await?;
+        }
+
         let is_foreign = |named| index > node.applied_index() && named != node.founding();
         if self.founding.is_some_and(is_foreign) {
             Box::pin(self.refuse_unreached(node)).await?;
-            options.deadline = Some(self.deadline.left());
         }
-        Ok(options)
+        Ok(ReadOptions { consistency, deadline: Some(self.deadline.left()) })
     }
 
     /// Refuses an index of another founding that this cluster has not reached, since its caller would hear nothing of
     /// the changes up to there. This node may only lag, so the leader is asked.
     async fn refuse_unreached<S>(&self, node: &RaftNode<S>) -> Result<(), Status> {
-        let newest = node
-            .reach(ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(self.deadline.left()) });
-        newest.await.map_err(|error| unread(&error, node))?;
+        reach(node, ReadConsistency::Linearizable, self.deadline).await?;
         let wanted = self.options.at_least_index;
         let reached = node.applied_index();
         // A node that was in no cluster may have joined the caller's meanwhile.
@@ -85,17 +86,10 @@ impl Wanted {
     }
 }
 
-async fn options<S>(
-    node: &RaftNode<S>,
-    consistency: Consistency,
-    index: u64,
-    deadline: Deadline,
-) -> Result<ReadOptions, Status> {
-    let consistency = wanted(consistency, index)?;
-    if matches!(consistency, ReadConsistency::Local | ReadConsistency::AtLeast(0)) {
-        check_confirmed(node, deadline).await?;
-    }
-    Ok(ReadOptions { consistency, deadline: Some(deadline.left()) })
+/// Waits until the node has applied what a read of this kind has to reflect. It opens no view.
+pub(super) async fn reach<S>(node: &RaftNode<S>, kind: ReadConsistency, deadline: Deadline) -> Result<(), Status> {
+    let options = ReadOptions { consistency: kind, deadline: Some(deadline.left()) };
+    node.reach(options).await.map_err(|error| unread(&error, node))
 }
 
 /// After a crash or the loss of its directory, the applied state may lack what this node answered before, until a

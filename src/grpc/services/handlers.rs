@@ -139,36 +139,6 @@ impl Handlers {
         self.answer = Arc::new(move |caller, view, query| answer(caller, view.typed(), query));
     }
 
-    #[cfg(feature = "server")]
-    pub(crate) fn add_check<S: StateMachine>(
-        &mut self,
-        check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
-    ) {
-        self.checks.push(Arc::new(move |caller, command| {
-            check(caller, command.downcast_ref().expect("a node has one type of command"))
-        }));
-    }
-
-    #[cfg(feature = "server")]
-    pub(crate) fn add_stamp<S: StateMachine>(
-        &mut self,
-        stamp: impl Fn(&Caller, &mut S::Command) -> Result<(), String> + Send + Sync + 'static,
-    ) {
-        self.stamps.push(Arc::new(move |caller, command| {
-            stamp(caller, command.downcast_mut().expect("a node has one type of command"))
-        }));
-    }
-
-    #[cfg(feature = "server")]
-    pub(crate) fn add_throttle<S: StateMachine>(
-        &mut self,
-        throttle: impl Fn(&Caller, &S::Command) -> Result<(), Duration> + Send + Sync + 'static,
-    ) {
-        self.throttles.push(Arc::new(move |caller, command| {
-            throttle(caller, command.downcast_ref().expect("a node has one type of command"))
-        }));
-    }
-
     /// Refuses to serve watches that would show what the queries hide.
     pub(crate) fn may_serve_watches(&self) -> Result<(), EdgeError> {
         if self.answers_by_caller && self.watch_checks.is_empty() { Err(EdgeError::NoWatchRule) } else { Ok(()) }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustls_pki_types::UnixTime;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::metadata::MetadataValue;
@@ -90,22 +90,22 @@ pub(crate) struct Names {
     pub(crate) further: Arc<[String]>,
 }
 
-/// The service, and the task that updates it until the edge closes.
+/// Returns the service, and adds the task that updates it until the edge closes to `tasks`.
 pub(crate) fn start(
     node: &AnyNode,
     trust: Option<Arc<Trust>>,
     names: Names,
     go_away: Arc<GoAway>,
     closing: &watch::Sender<bool>,
-) -> (HealthServer<HealthService>, AbortHandle) {
+    tasks: &mut JoinSet<()>,
+) -> HealthServer<HealthService> {
     let mut probe = Probe::new(trust);
     let (sender, health) = watch::channel(probe.verdict(node));
     let start = names.itself_is_liveness.then(|| CatchingUp::since(Instant::now()));
     let closing = closing.subscribe();
     let reporting = report(node.clone(), probe, start, sender, go_away, closing);
-    let reporting = tokio::spawn(reporting.instrument(node.labels().span()));
-    let service = HealthServer::new(HealthService { health, names });
-    (service, reporting.abort_handle())
+    tasks.spawn(reporting.instrument(node.labels().span()));
+    HealthServer::new(HealthService { health, names })
 }
 
 /// The status of a service; none if it is unknown.

@@ -17,9 +17,9 @@ use aws_lc_rs::aead::quic::{AES_256, HeaderProtectionKey};
 use aws_lc_rs::digest::{SHA256, digest};
 use tonic::Status;
 
+use super::consistency::reach;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::unread;
-use crate::node::{AnyNode, ReadConsistency, ReadOptions};
+use crate::node::{AnyNode, ReadConsistency};
 use crate::pki::certs::Secret;
 use crate::types::LogIndex;
 
@@ -141,11 +141,6 @@ fn next_bound_id(from: u64, permute: impl Fn(u64) -> u64) -> u64 {
         value = permute(value);
     }
     value
-}
-
-async fn reach(node: &AnyNode, consistency: ReadConsistency, deadline: Deadline) -> Result<(), Status> {
-    let options = ReadOptions { consistency, deadline: Some(deadline.left()) };
-    node.reach(options).await.map_err(|error| unread(&error, node))
 }
 
 fn key_of(secret: &Secret) -> HeaderProtectionKey {

@@ -21,8 +21,8 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::error::ReadError;
 use crate::node::{
-    AnyNode, ChangedEntry, RaftNode, ReadConsistency, ReadOptions, Stale, StateRecords, StateWatch, WatchEnded,
-    WatchError, WatchEvent, WatchFrom, WatchOptions,
+    AnyNode, ChangedEntry, RaftNode, ReadConsistency, Stale, StateRecords, StateWatch, WatchEnded, WatchError,
+    WatchEvent, WatchFrom, WatchOptions,
 };
 use crate::proto::fields::FieldWriter;
 use crate::proto::watch_response::Told;
@@ -33,7 +33,7 @@ use crate::proto::{
 use crate::state_machine::{Cause, StateMachine};
 use crate::types::{Incarnation, Limit};
 
-use super::consistency::check_confirmed;
+use super::consistency::{check_confirmed, reach};
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
 use crate::grpc::founding;
@@ -180,9 +180,8 @@ async fn catch_up<S>(node: &RaftNode<S>, from: WatchFrom, deadline: Deadline) ->
         if from == WatchFrom::State || node.began_empty() {
             check_confirmed(node, deadline).await?;
         }
-        let options = ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(deadline.left()) };
         // This opens no view, since the watch is not within the budget of views yet.
-        node.reach(options).await.map_err(|error| unread(&error, node))
+        reach(node, ReadConsistency::Linearizable, deadline).await
     };
 
     tokio::select! {
