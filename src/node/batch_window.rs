@@ -13,13 +13,16 @@ use super::apply::apply_time::Work;
 use crate::entry::frames_in;
 use crate::types::{EntryKind, Micros, envelope};
 
-/// The work that all batches may have in flight beyond their first windows.
+/// The unit of the work that all batches may have in flight beyond their first windows.
 const WORK: Duration = Duration::from_millis(2);
 /// The commands that they share at most, since those also take time on the links and the disks.
 const MOST: usize = 1 << 15;
 /// Fewer entries say little about the cost of one, unless they are slow.
 const EVIDENCE: u64 = 64;
-/// Beside other callers, the window is divided by this.
+/// Without other callers they get this many units. With fewer, the packets and syncs of a long batch's round trips cost
+/// more than its commands.
+const ALONE: usize = 4;
+/// Beside other callers, they get one unit divided by this.
 const YIELDING: usize = 8;
 /// How long that lasts after the last command of such a caller, in log time.
 const YIELD_TIME: Micros = 2_000_000;
@@ -97,8 +100,10 @@ impl BatchWindow {
     /// How many commands a batch may have in flight, if that is more than its first window.
     pub(crate) fn allowed(&self) -> usize {
         let batches = (Arc::strong_count(&self.batches) - 1).max(1);
-        let parts = if self.yields_until.load(Ordering::Relaxed) > 0 { batches * YIELDING } else { batches };
-        if self.is_open.load(Ordering::Relaxed) { self.commands.load(Ordering::Relaxed) / parts } else { 0 }
+        let unit = self.commands.load(Ordering::Relaxed);
+        let yields = self.yields_until.load(Ordering::Relaxed) > 0;
+        let shared = if yields { unit / YIELDING } else { self.most.min(unit * ALONE) };
+        if self.is_open.load(Ordering::Relaxed) { shared / batches } else { 0 }
     }
 }
 
@@ -120,8 +125,8 @@ mod tests {
         window.set_open(true);
         assert_eq!(after(256, 1), MOST);
         assert_eq!(after(1, 50), MOST, "one command says little");
-        assert_eq!(after(1, 1000), 2);
-        assert_eq!(after(256, 128), 4000);
+        assert_eq!(after(1, 1000), 8);
+        assert_eq!(after(256, 512), 4000);
 
         let shares = [(); 4].map(|()| window.enter());
         assert_eq!(window.allowed(), 1000);

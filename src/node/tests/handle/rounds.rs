@@ -44,7 +44,7 @@ async fn a_batch_goes_in_whole_runs_and_exceeds_the_first_window_only_as_far_as_
         follow(&node, Some(2));
         let window = &node.context().batch_window;
         window.set_open(is_open);
-        window.measure(Work { entries: 1000, took: Duration::from_millis(2) });
+        window.measure(Work { entries: 1000, took: Duration::from_millis(8) });
 
         let (mut runs, mut widest) = (Vec::new(), 0);
         let outcomes = tokio::select! {
