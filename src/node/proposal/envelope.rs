@@ -85,18 +85,20 @@ pub(crate) fn encode_again<S: StateMachine>(
             };
 
             if decoded_from == Some(encoded) {
-                return Ok(None);
+                return Ok(());
             }
             let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
-            with_rules(rules, || decode_proposed::<S>(encoded)).map(Some).map_err(|error| CommandError {
-                why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
-                ..error
-            })
+            match with_rules(rules, || decode_proposed::<S>(encoded)) {
+                Ok(ref decoded) => (const { S::INTERNALS.compare_proposal })(command, decoded),
+                Err(CommandError { field, why }) => {
+                    Err(CommandError { field, why: format!("`decode` cannot read what `encode` wrote: {why}") })
+                }
+            }
         };
 
         let encode = || {
             (const { S::INTERNALS.encode_proposal })(command, payload)?;
-            read_back(payload)?.map_or(Ok(()), |decoded| (const { S::INTERNALS.compare_proposal })(command, &decoded))
+            read_back(payload)
         };
         guarded("encode", encode).map_err(refusal)?
     })

@@ -70,21 +70,24 @@ impl Responses {
     }
 
     /// Adds the response of a command that has none yet.
-    #[inline]
+    #[inline(always)]
     pub(super) fn insert(&mut self, seq: u64, response: Option<&[u8]>) {
         let end = self.stored.len();
-        let position = if seq > self.highest { end } else { self.search(seq) };
-
         let mut head = [0; HEAD];
         head[..8].copy_from_slice(&seq.to_le_bytes());
         head[8..].copy_from_slice(&response.map_or(NOT_KEPT, |response| response.len() as u32).to_le_bytes());
         self.stored.extend_from_slice(&head);
         self.stored.extend_from_slice(response.unwrap_or_default());
-        if position < end {
-            self.stored[position..].rotate_left(end - position);
-        }
         self.count += 1;
-        self.highest = self.highest.max(seq);
+
+        if seq > self.highest { self.highest = seq } else { self.sort_in(seq, end) }
+    }
+
+    /// Moves the last response, which has this number and begins at `end`, before those that have overtaken it.
+    #[cold]
+    fn sort_in(&mut self, seq: u64, end: usize) {
+        let position = self.search(seq);
+        self.stored[position..].rotate_left(end - position);
     }
 
     pub(super) fn remove_below(&mut self, floor: u64) {
@@ -105,6 +108,7 @@ impl Responses {
     }
 
     /// Where the responses from number `seq` on begin.
+    #[cold]
     fn search(&mut self, seq: u64) -> usize {
         let (earlier, position) = self.searched;
         let (position, _) = self.walk(if earlier <= seq { position } else { 0 }, seq);

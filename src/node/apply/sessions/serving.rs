@@ -73,7 +73,7 @@ impl<'a> Serving<'a> {
 
 impl Client {
     /// Raises the floor, and returns the verdict on a command unless it is to be applied.
-    #[inline]
+    #[inline(always)]
     fn objection(&mut self, at: InSession, window: u64) -> Option<Verdict> {
         if at.floor > self.floor {
             self.floor = at.floor;
