@@ -1,6 +1,7 @@
 //! The memory that a serde request takes. `CONVEYOR_FUZZ_RUNS` enlarges the budget of the fuzz target.
 
-use conveyor_raft::state_machine::fuzz;
+mod fuzz;
+
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
