@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::hosts::{AnyNode, Host, Hosts, POLL, TIMEOUT, typed};
+use super::hosts::{Host, Hosts, Node, POLL, TIMEOUT};
 use crate::config::{Cluster, RaftConfig};
 use crate::core::{Change, RaftRole, digests_conflict};
 use crate::error::{Certainty, ProposeError, StartError};
@@ -130,14 +130,14 @@ impl<S: StateMachine> TestCluster<S> {
     #[track_caller]
     pub fn node(&self, id: NodeId) -> RaftNode<S> {
         match &self.host(id).node {
-            Some(node) => typed(node).unwrap_or_else(|| panic!("node {id} runs another version")),
+            Some(node) => node.typed().unwrap_or_else(|| panic!("node {id} runs another version")),
             None => panic!("node {id} was killed; restart it first"),
         }
     }
 
     /// The nodes that are running, ordered by ID.
     pub fn nodes(&self) -> Vec<RaftNode<S>> {
-        self.hosts.running().iter().filter_map(typed).collect()
+        self.hosts.running().iter().filter_map(Node::typed).collect()
     }
 
     /// Waits for a leader that a quorum can reach and follows. A former leader that is cut off is never returned,
@@ -147,13 +147,13 @@ impl<S: StateMachine> TestCluster<S> {
         let mut attempts = 0;
         loop {
             let leader = self.wait("a leader", || self.find_leader()).await;
-            if let Some(leader) = typed(&leader) {
+            if let Some(leader) = leader.typed() {
                 return leader;
             }
             assert!(begun.elapsed() < TIMEOUT, "no node of this version takes over: {self:#?}");
             let nodes = self.nodes();
             assert!(!nodes.is_empty(), "no node runs this version");
-            leader.hand_over(nodes[attempts % nodes.len()].id()).await;
+            let _ = leader.transfer_leadership(Some(nodes[attempts % nodes.len()].id())).await;
             attempts += 1;
             tokio::time::sleep(POLL).await;
         }
@@ -163,9 +163,9 @@ impl<S: StateMachine> TestCluster<S> {
     async fn entrance(&self) -> RaftNode<S> {
         self.wait("a leader, and a node of this version", || {
             let leader = self.find_leader()?;
-            let id = leader.status().id.node;
+            let id = leader.id();
             let follows = |node: &RaftNode<S>| node.leader_id() == Some(id) && self.hub.reaches(node.id(), id);
-            typed(&leader).or_else(|| self.nodes().into_iter().find(follows))
+            leader.typed().or_else(|| self.nodes().into_iter().find(follows))
         })
         .await
     }
@@ -220,15 +220,15 @@ impl<S: StateMachine> TestCluster<S> {
         let step_us = step.as_micros() as Micros;
         let total = self.advanced_us.fetch_add(step_us, Ordering::SeqCst) + step_us;
         let mut nodes = self.hosts.running();
-        nodes.sort_by_key(|node| Arc::ptr_eq(node, &leader));
+        nodes.sort_by_key(|node| node.id() == leader.id());
         for node in nodes {
             node.advance_time_to(total).await;
         }
 
         let leader = self.apply_all_due().await.status();
         self.wait("the members to apply what was due", || {
-            let members = self.find_leader()?.members()?;
-            let is_behind = |node: &Arc<dyn AnyNode>| {
+            let (_, members) = self.find_leader()?.membership()?;
+            let is_behind = |node: &Node| {
                 let status = node.status();
                 let is_member = members.members().any(|member| member.replica == status.id);
                 let can_follow = status.failure.is_none() && self.hub.reaches(leader.id.node, status.id.node);
@@ -241,7 +241,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Waits for a leader whose log time counts against leases, and returns it with that time. A step before its first
     /// entry, or while it can commit nothing, would be given back by its next no-op.
-    async fn timekeeper(&self) -> (Arc<dyn AnyNode>, Micros) {
+    async fn timekeeper(&self) -> (Node, Micros) {
         let begun = Instant::now();
         loop {
             let ready = || self.find_leader().filter(|leader| leader.leading_term().is_some());
@@ -255,11 +255,11 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Returns the leader at which nothing was due.
-    async fn apply_all_due(&self) -> Arc<dyn AnyNode> {
+    async fn apply_all_due(&self) -> Node {
         let begun = Instant::now();
         loop {
             let (leader, time_us) = self.timekeeper().await;
-            let why = match tokio::time::timeout(TIMEOUT, leader.apply_due(time_us)).await {
+            let why = match tokio::time::timeout(TIMEOUT, leader.calls.apply_due(time_us)).await {
                 Ok(Ok(false)) => return leader,
                 Ok(Ok(true)) => "`due` keeps returning commands".to_owned(),
                 Ok(Err(error)) => {
@@ -368,7 +368,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
     pub async fn assert_converged(&self) {
-        let digests = self.digests().await;
+        let digests = self.at_one_index(|node| async move { Some(node.calls.digest().await) }).await;
         let conflicts = |one| digests.iter().any(|&(_, other)| digests_conflict(one, other, S::INTERNALS.digest_tag()));
         if digests.iter().any(|&(_, digest)| conflicts(digest)) {
             assert_equal("digests", digests, "");
@@ -380,23 +380,13 @@ impl<S: StateMachine> TestCluster<S> {
         }
         drop(states);
 
-        let begun = Instant::now();
-        loop {
-            let mut indexes = Vec::new();
-            let mut hashes = Vec::new();
-            for node in self.settled().await.iter().filter_map(typed::<S>) {
-                let cut = node.freeze().await.expect("the state machine runs");
-                let mut hash = Xxh3::new();
-                cut.frozen.write(&mut hash).expect("the snapshot can be written");
-                indexes.push(cut.id.index);
-                hashes.push((node.id(), hash.digest128()));
-            }
-
-            if indexes.iter().all(|index| *index == indexes[0]) {
-                return assert_equal("hashes of their snapshots", hashes, EQUAL_STATES_DIFFER);
-            }
-            assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
-        }
+        let hashes = self.at_one_index(|node| async move {
+            let cut = node.typed::<S>()?.freeze().await.expect("the state machine runs");
+            let mut hash = Xxh3::new();
+            cut.frozen.write(&mut hash).expect("the snapshot can be written");
+            Some((cut.id.index, hash.digest128()))
+        });
+        assert_equal("hashes of their snapshots", hashes.await, EQUAL_STATES_DIFFER);
     }
 
     /// As [`assert_converged`](Self::assert_converged), but compares what `read` finds in each state, and returns it.
@@ -432,8 +422,8 @@ impl<S: StateMachine> TestCluster<S> {
         let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));
 
-        let node = builder.start_in_memory(replica, settings, disk, hub).await?.into_typed();
-        self.hosts.set(id, Some(Arc::new(node.clone())));
+        let node: RaftNode<S> = builder.start_in_memory(replica, settings, disk, hub).await?.into_typed();
+        self.hosts.set(id, Some(Node::new(node.clone())));
         Ok(node)
     }
 
@@ -452,7 +442,7 @@ impl<S: StateMachine> TestCluster<S> {
         settings.advertise(address(id))
     }
 
-    fn find_leader(&self) -> Option<Arc<dyn AnyNode>> {
+    fn find_leader(&self) -> Option<Node> {
         let nodes = self.hosts.running();
         let all: Vec<_> = nodes.iter().map(|node| node.status()).collect();
         nodes.into_iter().zip(&all).find_map(|(node, status)| {
@@ -462,16 +452,16 @@ impl<S: StateMachine> TestCluster<S> {
                 seen.any(|claim| claim == (other, Some(id), status.term)) && self.hub.reaches(other, id)
             };
             let leads = status.role == RaftRole::Leader;
-            (leads && node.members()?.is_quorum(|who| follows(who.node))).then_some(node)
+            (leads && node.membership()?.1.is_quorum(|who| follows(who.node))).then_some(node)
         })
     }
 
     /// Waits until the running members have applied everything in the leader's log, and returns them.
-    async fn settled(&self) -> Vec<Arc<dyn AnyNode>> {
+    async fn settled(&self) -> Vec<Node> {
         self.wait("all members to catch up", || {
             let leader = self.find_leader()?;
             let status = leader.status();
-            let members = leader.members()?;
+            let (_, members) = leader.membership()?;
             let mut nodes = self.hosts.running();
             nodes.retain(|node| members.members().any(|one| one.replica == node.status().id));
 
@@ -487,36 +477,33 @@ impl<S: StateMachine> TestCluster<S> {
         .await
     }
 
-    /// The digests of the running members of any version, all at one index.
-    async fn digests(&self) -> Vec<(NodeId, u128)> {
+    /// The states of the running members of this version, all at one index.
+    async fn states(&self) -> Vec<(NodeId, Arc<Applied<S::View>>)> {
+        self.at_one_index(|node| async move {
+            let state = node.typed::<S>()?.applied_within(TIMEOUT).await.expect("the state machine runs");
+            Some((state.id.index, state))
+        })
+        .await
+    }
+
+    /// What `read` finds at the running members, all at one index. It returns `None` for one that is left out.
+    async fn at_one_index<T, F>(&self, read: impl Fn(Node) -> F) -> Vec<(NodeId, T)>
+    where
+        F: Future<Output = Option<(LogIndex, T)>>,
+    {
         let begun = Instant::now();
         loop {
             let mut indexes = Vec::new();
-            let mut digests = Vec::new();
+            let mut found = Vec::new();
             for node in self.settled().await {
-                let (index, digest) = node.digest().await;
-                indexes.push(index);
-                digests.push((node.status().id.node, digest));
+                let id = node.id();
+                if let Some((index, value)) = read(node).await {
+                    indexes.push(index);
+                    found.push((id, value));
+                }
             }
             if indexes.iter().all(|index| *index == indexes[0]) {
-                return digests;
-            }
-            assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
-        }
-    }
-
-    /// The states of the running members, all at one index.
-    async fn states(&self) -> Vec<(NodeId, Arc<Applied<S::View>>)> {
-        let begun = Instant::now();
-        loop {
-            let mut states = Vec::new();
-            for node in self.settled().await.iter().filter_map(typed::<S>) {
-                let state = node.applied_within(TIMEOUT).await;
-                states.push((node.id(), state.expect("the state machine runs")));
-            }
-            let index = |nth: usize| -> LogIndex { states[nth].1.id.index };
-            if (1..states.len()).all(|nth| index(nth) == index(0)) {
-                return states;
+                return found;
             }
             assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
         }
@@ -550,7 +537,7 @@ fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>, advic
 
 impl<S: StateMachine> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let describe = |node: &Arc<dyn AnyNode>| {
+        let describe = |node: &Node| {
             let status = node.status();
             let failure = status.failure.map(|why| format!(", failed: {why}"));
             format!(

@@ -2,15 +2,15 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::concurrency::lock;
-use crate::core::Configuration;
-use crate::node::{NodeStatus, RaftNode};
+use crate::node::handle::{AnyNode, RaftNode};
 use crate::state_machine::{StateMachine, StoreError};
-use crate::types::{LogIndex, Micros, NodeId, Term};
+use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::MemoryDisk;
 
 /// How long a call waits before it panics. A busy machine needs a fraction of it.
@@ -19,31 +19,14 @@ pub(crate) const POLL: Duration = Duration::from_millis(2);
 
 type Call<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A [`RaftNode`] of any state machine.
-pub(super) trait AnyNode: Any + Send + Sync {
-    fn status(&self) -> NodeStatus;
-    fn members(&self) -> Option<Arc<Configuration>>;
+/// The calls of a test cluster that depend on a node's state machine.
+pub(super) trait TypedCalls: Any + Send + Sync {
     /// The applied index, and the digest there.
     fn digest(&self) -> Call<'_, (LogIndex, u128)>;
-    /// Makes one attempt to transfer leadership.
-    fn hand_over(&self, to: NodeId) -> Call<'_, ()>;
-    fn leading_term(&self) -> Option<Term>;
-    fn advance_time_to(&self, total: Micros) -> Call<'_, Option<Micros>>;
     fn apply_due(&self, time_us: Micros) -> Call<'_, Result<bool, StoreError>>;
-    fn shutdown(&self) -> Call<'_, ()>;
-    fn kill(&self);
-    fn has_stopped(&self) -> bool;
 }
 
-impl<S: StateMachine> AnyNode for RaftNode<S> {
-    fn status(&self) -> NodeStatus {
-        self.status()
-    }
-
-    fn members(&self) -> Option<Arc<Configuration>> {
-        self.membership().map(|(_, members)| members)
-    }
-
+impl<S: StateMachine> TypedCalls for RaftNode<S> {
     fn digest(&self) -> Call<'_, (LogIndex, u128)> {
         Box::pin(async {
             let state = self.applied_within(TIMEOUT).await.expect("the state machine runs");
@@ -51,45 +34,42 @@ impl<S: StateMachine> AnyNode for RaftNode<S> {
         })
     }
 
-    fn hand_over(&self, to: NodeId) -> Call<'_, ()> {
-        Box::pin(async move { _ = self.transfer_leadership(Some(to)).await })
-    }
-
-    fn leading_term(&self) -> Option<Term> {
-        self.leading_term()
-    }
-
-    fn advance_time_to(&self, total: Micros) -> Call<'_, Option<Micros>> {
-        Box::pin(self.advance_time_to(total))
-    }
-
     fn apply_due(&self, time_us: Micros) -> Call<'_, Result<bool, StoreError>> {
         Box::pin(self.apply_due(time_us))
     }
+}
 
-    fn shutdown(&self) -> Call<'_, ()> {
-        Box::pin(self.shutdown())
+/// A node of any state machine.
+#[derive(Clone)]
+pub(super) struct Node {
+    untyped: AnyNode,
+    pub(super) calls: Arc<dyn TypedCalls>,
+}
+
+impl Node {
+    pub(super) fn new<S: StateMachine>(node: RaftNode<S>) -> Self {
+        Self { untyped: node.untyped(), calls: Arc::new(node) }
     }
 
-    fn kill(&self) {
-        self.kill();
-    }
-
-    fn has_stopped(&self) -> bool {
-        self.has_stopped()
+    /// Its handle, if it runs this state machine.
+    pub(super) fn typed<S: StateMachine>(&self) -> Option<RaftNode<S>> {
+        (&*self.calls as &dyn Any).downcast_ref().cloned()
     }
 }
 
-/// The handle of a node, if it runs this state machine.
-pub(super) fn typed<S: StateMachine>(node: &Arc<dyn AnyNode>) -> Option<RaftNode<S>> {
-    (&**node as &dyn Any).downcast_ref().cloned()
+impl Deref for Node {
+    type Target = AnyNode;
+
+    fn deref(&self) -> &AnyNode {
+        &self.untyped
+    }
 }
 
 /// The log of a node, which outlives it, and the node unless it was killed.
 #[derive(Clone)]
 pub(super) struct Host {
     pub(super) disk: MemoryDisk,
-    pub(super) node: Option<Arc<dyn AnyNode>>,
+    pub(super) node: Option<Node>,
     /// The node got its disk after the cluster was founded.
     pub(super) joins: bool,
 }
@@ -103,7 +83,7 @@ impl Hosts {
     }
 
     /// Replaces the node of a host, which is created if it is new. Returns its disk.
-    pub(super) fn set(&self, id: NodeId, node: Option<Arc<dyn AnyNode>>) -> MemoryDisk {
+    pub(super) fn set(&self, id: NodeId, node: Option<Node>) -> MemoryDisk {
         let mut hosts = lock(&self.0);
         let host = hosts.entry(id).or_insert_with(|| Host { disk: MemoryDisk::new(), node: None, joins: false });
         host.node = node;
@@ -117,7 +97,7 @@ impl Hosts {
     }
 
     /// The nodes that are running, ordered by ID.
-    pub(super) fn running(&self) -> Vec<Arc<dyn AnyNode>> {
+    pub(super) fn running(&self) -> Vec<Node> {
         self.all().into_values().filter_map(|host| host.node).filter(|node| !node.status().stopping).collect()
     }
 }

@@ -8,7 +8,7 @@ use crate::node::inbox::Request;
 use crate::state_machine::{StateMachine, StoreError};
 use crate::types::Micros;
 
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Puts this node's log time `total` ahead of its clock. Returns that time, if it runs and the node leads.
     pub(crate) async fn advance_time_to(&self, total: Micros) -> Option<Micros> {
         let (reply, time_us) = oneshot::channel();
@@ -18,7 +18,10 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Proposes the command that is due at `time_us` as the leader's timer does, and waits until it is applied. Returns
     /// whether there was one.
-    pub(crate) async fn apply_due(&self, time_us: Micros) -> Result<bool, StoreError> {
+    pub(crate) async fn apply_due(&self, time_us: Micros) -> Result<bool, StoreError>
+    where
+        S: StateMachine,
+    {
         let (reply, due) = oneshot::channel();
         // A stopped applier drops the job with its reply.
         let _ = self.inner.jobs.send(ApplyJob::AskDue { time_us, reply });
