@@ -14,6 +14,7 @@ mod places;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the client edge uses it"))]
 pub(crate) mod queries;
 mod requests;
+mod serializers;
 mod snapshot_reader;
 mod stored_fields;
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The errors of a store on disk.
 
 use std::error::Error;
-use std::fmt;
 
 /// A failure of a store. It stops the state machine or the replica, unless it is a [`TemporaryError`].
 pub type StoreError = Box<dyn Error + Send + Sync>;
@@ -31,24 +30,13 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 ///     }
 /// }
 /// ```
-#[derive(Debug)]
-pub struct TemporaryError(StoreError);
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct TemporaryError(#[source] StoreError);
 
 impl TemporaryError {
     /// Marks `error` as temporary. It keeps its message.
     pub fn new(error: impl Into<StoreError>) -> Self {
         Self(error.into())
-    }
-}
-
-impl fmt::Display for TemporaryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl Error for TemporaryError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&*self.0)
     }
 }

@@ -11,6 +11,8 @@ use rmp_serde::encode::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::serializers::{Name, parts};
+
 /// Keeps `Some(x)` apart from `x`.
 const SOME: u64 = 1;
 /// Keeps a float apart from the integer with the same bits.
@@ -161,8 +163,6 @@ macro_rules! compounds {
     )*};
 }
 
-type Name = &'static str;
-
 impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
     type Ok = u64;
     type Error = Error;
@@ -288,6 +288,10 @@ impl Parts<'_, '_> {
         self.hasher.observe(Seen::End)
     }
 
+    fn skipped(&mut self, name: Name) -> Result<(), Error> {
+        self.hasher.observe(Seen::Skipped(name))
+    }
+
     /// A variant is hashed as the map with one entry that it is stored as.
     #[inline]
     fn finish(self) -> Hashed {
@@ -335,33 +339,4 @@ impl ser::SerializeMap for Parts<'_, '_> {
     }
 }
 
-macro_rules! parts {
-    ($($kind:ident: $method:ident($($name:ident)?) => $add:ident $(| $skip:ident)?;)*) => {$(
-        impl ser::$kind for Parts<'_, '_> {
-            type Ok = u64;
-            type Error = Error;
-
-            fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Result<(), Error> {
-                self.$add($($name,)? value)
-            }
-
-            $(fn $skip(&mut self, name: Name) -> Result<(), Error> {
-                self.hasher.observe(Seen::Skipped(name))
-            })?
-
-            #[inline]
-            fn end(self) -> Hashed {
-                self.finish()
-            }
-        }
-    )*};
-}
-
-parts! {
-    SerializeSeq: serialize_element() => element;
-    SerializeTuple: serialize_element() => positional;
-    SerializeTupleStruct: serialize_field() => positional;
-    SerializeTupleVariant: serialize_field() => positional;
-    SerializeStruct: serialize_field(name) => named | skip_field;
-    SerializeStructVariant: serialize_field(name) => named | skip_field;
-}
+parts!([] Parts<'_, '_> => u64; sequence: element, tuple: positional);

@@ -17,8 +17,7 @@ use serde::ser::{self, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::requests::read_own;
-
-type Name = &'static str;
+use super::serializers::{Name, methods, parts};
 
 /// How a field is encoded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,18 +147,27 @@ struct Search<'a, F> {
 type IsNil = Result<bool, Error>;
 
 impl<F: FnMut(Form, Name)> Search<'_, F> {
-    fn part(&mut self, field: Name, value: &(impl Serialize + ?Sized)) -> IsNil {
-        value.serialize(Search { field, somes: 0, is_flat: false, visit: &mut *self.visit })
+    fn part(&mut self, field: Name, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        value.serialize(Search { field, somes: 0, is_flat: false, visit: &mut *self.visit }).map(drop)
     }
-}
 
-macro_rules! methods {
-    ($output:ty = |$search:ident| $result:expr; $($method:ident($($type:ty),*))*) => {$(
-        fn $method(self, $(_: $type),*) -> Result<$output, Error> {
-            let $search = self;
-            Ok($result)
-        }
-    )*};
+    fn item(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.part(self.field, value)
+    }
+
+    fn named(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        (self.visit)(Form::Written, name);
+        self.part(name, value)
+    }
+
+    fn skipped(&mut self, name: Name) -> Result<(), Error> {
+        (self.visit)(Form::Skipped, name);
+        Ok(())
+    }
+
+    fn finish(self) -> IsNil {
+        Ok(false)
+    }
 }
 
 impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
@@ -217,7 +225,7 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(mut self, _: Name, _: u32, _: Name, value: &T) -> IsNil {
-        self.part(self.field, value).map(|_| false)
+        self.item(value).map(|()| false)
     }
 
     /// The default would format the value.
@@ -226,29 +234,7 @@ impl<F: FnMut(Form, Name)> Serializer for Search<'_, F> {
     }
 }
 
-macro_rules! collections {
-    ($($kind:ident: $method:ident;)*) => {$(
-        impl<F: FnMut(Form, Name)> ser::$kind for Search<'_, F> {
-            type Ok = bool;
-            type Error = Error;
-
-            fn $method<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Error> {
-                self.part(self.field, part).map(drop)
-            }
-
-            fn end(self) -> IsNil {
-                Ok(false)
-            }
-        }
-    )*};
-}
-
-collections! {
-    SerializeSeq: serialize_element;
-    SerializeTuple: serialize_element;
-    SerializeTupleStruct: serialize_field;
-    SerializeTupleVariant: serialize_field;
-}
+parts!([F: FnMut(Form, Name)] Search<'_, F> => bool; sequence: item, tuple: item);
 
 impl<F: FnMut(Form, Name)> ser::SerializeMap for Search<'_, F> {
     type Ok = bool;
@@ -258,42 +244,17 @@ impl<F: FnMut(Form, Name)> ser::SerializeMap for Search<'_, F> {
         if self.is_flat {
             (self.visit)(Form::FlatEntry, self.field);
         }
-        self.part(self.field, key).map(drop)
+        self.item(key)
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        self.part(self.field, value).map(drop)
+        self.item(value)
     }
 
     fn end(self) -> IsNil {
         Ok(false)
     }
 }
-
-macro_rules! structs {
-    ($($kind:ident)*) => {$(
-        impl<F: FnMut(Form, Name)> ser::$kind for Search<'_, F> {
-            type Ok = bool;
-            type Error = Error;
-
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Result<(), Error> {
-                (self.visit)(Form::Written, name);
-                self.part(name, value).map(drop)
-            }
-
-            fn skip_field(&mut self, name: Name) -> Result<(), Error> {
-                (self.visit)(Form::Skipped, name);
-                Ok(())
-            }
-
-            fn end(self) -> IsNil {
-                Ok(false)
-            }
-        }
-    )*};
-}
-
-structs! { SerializeStruct SerializeStructVariant }
 
 #[cfg(test)]
 mod tests {

@@ -17,6 +17,7 @@ use serde::{Deserializer, Serialize, Serializer, forward_to_deserialize_any, ser
 
 use super::losses::with_value;
 use super::lossy_forms::{count_some_nils, count_some_nones};
+use super::serializers::Name;
 use super::{Frozen, STATE_DEPTH, SerdeState, read_with, write};
 
 /// The first byte of a state with marks, and the type of their extension. No value begins with it.
@@ -30,8 +31,6 @@ pub(super) const SOMES: u8 = 0x3f;
 const IS_NESTED: u8 = 0x40;
 /// The nil is a `None`, and not a unit.
 const IS_NONE: u8 = 0x80;
-
-type Name = &'static str;
 
 thread_local! {
     /// `Frozen::write` has no parameter for this. It also reaches a state that the host has wrapped.

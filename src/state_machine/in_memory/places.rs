@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::fingerprint::is_constant;
+use super::serializers::{Name, methods, parts};
 use super::to_bytes;
 
 pub(super) const NIL: u8 = 0xc0;
@@ -187,22 +188,30 @@ impl<'a> Search<'a> {
         value.serialize(Search::at(place, self.declared))
     }
 
+    fn item(&mut self, item: &(impl Serialize + ?Sized)) -> Searched {
+        let place = at_position(self.place, self.position);
+        self.position += 1;
+        item.serialize(Search::at(place, self.declared))
+    }
+
+    fn named(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Searched {
+        self.field(at_key(self.place, name)?, value)
+    }
+
+    fn skipped(&mut self, name: Name) -> Searched {
+        self.declared.skipped.insert(at_key(self.place, name)?);
+        Ok(())
+    }
+
+    fn finish(self) -> Searched {
+        Ok(())
+    }
+
     /// A variant with content is a map with a single key.
     fn within(self, variant: &str) -> Result<Self, Error> {
         Ok(Self::at(at_key(self.place, variant)?, self.declared))
     }
 }
-
-macro_rules! methods {
-    ($output:ty = |$search:ident| $result:expr; $($method:ident($($type:ty),*))*) => {$(
-        fn $method(self, $(_: $type),*) -> Result<$output, Error> {
-            let $search = self;
-            Ok($result)
-        }
-    )*};
-}
-
-type Name = &'static str;
 
 impl Serializer for Search<'_> {
     type Ok = ();
@@ -248,53 +257,7 @@ impl Serializer for Search<'_> {
     }
 }
 
-macro_rules! arrays {
-    ($($kind:ident::$method:ident)*) => {$(
-        impl ser::$kind for Search<'_> {
-            type Ok = ();
-            type Error = Error;
-
-            fn $method<T: Serialize + ?Sized>(&mut self, item: &T) -> Searched {
-                let place = at_position(self.place, self.position);
-                self.position += 1;
-                item.serialize(Search::at(place, self.declared))
-            }
-
-            fn end(self) -> Searched {
-                Ok(())
-            }
-        }
-    )*};
-}
-
-arrays! {
-    SerializeSeq::serialize_element SerializeTuple::serialize_element
-    SerializeTupleStruct::serialize_field SerializeTupleVariant::serialize_field
-}
-
-macro_rules! structs {
-    ($($kind:ident)*) => {$(
-        impl ser::$kind for Search<'_> {
-            type Ok = ();
-            type Error = Error;
-
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Searched {
-                self.field(at_key(self.place, name)?, value)
-            }
-
-            fn skip_field(&mut self, name: Name) -> Searched {
-                self.declared.skipped.insert(at_key(self.place, name)?);
-                Ok(())
-            }
-
-            fn end(self) -> Searched {
-                Ok(())
-            }
-        }
-    )*};
-}
-
-structs! { SerializeStruct SerializeStructVariant }
+parts!([] Search<'_> => (); sequence: item, tuple: item);
 
 impl ser::SerializeMap for Search<'_> {
     type Ok = ();
