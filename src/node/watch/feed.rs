@@ -135,7 +135,7 @@ impl Feed {
     pub(super) fn join(&self, filter: &Filter) -> Cursor {
         let mut state = self.state();
         let (topic, at) = state.topics.join(filter);
-        Cursor { topic, at, restored: state.restored, news: state.topics.news(topic).unwrap_or_default() }
+        Cursor { topic, at, restored: state.restored, news: Arc::clone(&state.topics.get(topic).news) }
     }
 
     pub(super) fn leave(&self, cursor: &Cursor) {
@@ -148,7 +148,7 @@ impl Feed {
         if let Some(restored) = state.restored_since(cursor) {
             return restored;
         }
-        match state.topics.take(cursor.topic, &mut cursor.at) {
+        match state.topics.get(cursor.topic).take(&mut cursor.at) {
             NextSegment::None => Next::Nothing(state.index, state.time_us),
             NextSegment::Segment(number, positions) => match state.history.get(number) {
                 Some(segment) => Next::Segment(segment, positions),
@@ -164,7 +164,7 @@ impl Feed {
         if let Some(restored) = state.restored_since(cursor) {
             return restored;
         }
-        if index < state.history.start() && state.topics.is_behind(cursor.topic, cursor.at) {
+        if index < state.history.start() && state.topics.get(cursor.topic).is_behind(cursor.at) {
             Next::Behind
         } else {
             Next::Nothing(state.index, state.time_us)
@@ -174,7 +174,7 @@ impl Feed {
     /// Whether more changes wait for a watcher than its topic keeps.
     #[cfg(feature = "grpc")]
     pub(super) fn is_behind(&self, cursor: &Cursor) -> bool {
-        self.state().topics.is_behind(cursor.topic, cursor.at)
+        self.state().topics.get(cursor.topic).is_behind(cursor.at)
     }
 
     /// Takes the segment `number` of the history, or without a number the first with a change after `index`. After
@@ -190,7 +190,7 @@ impl Feed {
 
         let next = number.unwrap_or_else(|| state.history.after(index));
         if next >= state.history.next() {
-            state.topics.catch_up(cursor.topic, &mut cursor.at);
+            state.topics.get(cursor.topic).catch_up(&mut cursor.at);
             return Next::Nothing(state.index, state.time_us);
         }
         match state.history.get(next) {
@@ -209,9 +209,10 @@ impl State {
             return None;
         }
         cursor.restored = self.restored;
+        let topic = self.topics.get(cursor.topic);
         // Changes from before the snapshot were dropped.
-        cursor.at = cursor.at.max(self.topics.begin(cursor.topic));
-        if self.topics.has_dropped_since_clear(cursor.topic) {
+        cursor.at = cursor.at.max(topic.begin());
+        if topic.has_dropped_since_clear() {
             // So were later ones, which even a watcher that is ahead of the snapshot may lack.
             return Some(Next::Restored(self.index));
         }

@@ -17,7 +17,7 @@ const SEARCHED: usize = 32;
 pub(super) type Positions = Option<Arc<[u32]>>;
 
 /// What a watcher receives.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Filter {
     /// Sorted; none starts with another.
     pub(super) prefixes: Arc<[Box<str>]>,
@@ -58,6 +58,7 @@ impl Filter {
 pub(super) type TopicId = u64;
 
 /// The segments of the history that have changes for some watchers.
+#[derive(Default)]
 pub(super) struct Topic {
     filter: Filter,
     pub(super) news: Arc<Notify>,
@@ -133,11 +134,9 @@ impl Topics {
         self.watchers += 1;
         self.with_renewals += usize::from(filter.renewals);
         self.with_deferred += usize::from(filter.deferred);
-        let end = self.topics.get_mut(&id).map_or(0, |topic| {
-            topic.watchers += 1;
-            topic.base + topic.waiting.len() as u64
-        });
-        (id, end)
+        let topic = self.get(id);
+        topic.watchers += 1;
+        (id, topic.end())
     }
 
     fn open(&mut self, filter: &Filter) -> TopicId {
@@ -151,18 +150,7 @@ impl Topics {
             topics.push(id);
         }
 
-        let topic = Topic {
-            filter: filter.clone(),
-            news: Arc::default(),
-            watchers: 0,
-            waiting: VecDeque::new(),
-            base: 0,
-            cleared: 0,
-            bytes: 0,
-            fresh: 0,
-            fresh_positions: Vec::new(),
-        };
-        self.topics.insert(id, topic);
+        self.topics.insert(id, Topic { filter: filter.clone(), ..Topic::default() });
         self.by_filter.insert(filter.clone(), id);
         id
     }
@@ -248,16 +236,9 @@ impl Topics {
         woken.collect()
     }
 
-    /// Takes the next segment and advances `position`.
-    pub(super) fn take(&mut self, id: TopicId, position: &mut u64) -> NextSegment {
-        match self.topics.get_mut(&id) {
-            Some(topic) => topic.take(position),
-            None => NextSegment::None,
-        }
-    }
-
-    pub(super) fn news(&self, id: TopicId) -> Option<Arc<Notify>> {
-        self.topics.get(&id).map(|topic| Arc::clone(&topic.news))
+    /// The topic of a watcher that has not left.
+    pub(super) fn get(&mut self, id: TopicId) -> &mut Topic {
+        self.topics.get_mut(&id).expect("a topic stays until its last watcher leaves")
     }
 
     /// Drops everything that waits. Returns whom to wake.
@@ -265,7 +246,7 @@ impl Topics {
         self.topics
             .values_mut()
             .map(|topic| {
-                topic.base += topic.waiting.len() as u64;
+                topic.base = topic.end();
                 topic.cleared = topic.base;
                 topic.waiting.clear();
                 topic.bytes = 0;
@@ -273,33 +254,34 @@ impl Topics {
             })
             .collect()
     }
-
-    /// Whether the next segment at `position` was dropped.
-    pub(super) fn is_behind(&self, id: TopicId, position: u64) -> bool {
-        self.topics.get(&id).is_some_and(|topic| position < topic.base)
-    }
-
-    /// Advances a watcher that has read everything from the history.
-    pub(super) fn catch_up(&mut self, id: TopicId, position: &mut u64) {
-        if let Some(topic) = self.topics.get_mut(&id) {
-            topic.skip(*position);
-            *position = topic.base + topic.waiting.len() as u64;
-        }
-    }
-
-    /// Whether the first segment after the last snapshot waits no more.
-    pub(super) fn has_dropped_since_clear(&self, id: TopicId) -> bool {
-        let topic = self.topics.get(&id);
-        topic.is_some_and(|topic| topic.cleared < topic.base)
-    }
-
-    /// The position of the first segment that waits.
-    pub(super) fn begin(&self, id: TopicId) -> u64 {
-        self.topics.get(&id).map_or(0, |topic| topic.base)
-    }
 }
 
 impl Topic {
+    /// The position of the first segment that waits.
+    pub(super) fn begin(&self) -> u64 {
+        self.base
+    }
+
+    fn end(&self) -> u64 {
+        self.base + self.waiting.len() as u64
+    }
+
+    /// Whether the next segment at `position` was dropped.
+    pub(super) fn is_behind(&self, position: u64) -> bool {
+        position < self.base
+    }
+
+    /// Whether the first segment after the last snapshot waits no more.
+    pub(super) fn has_dropped_since_clear(&self) -> bool {
+        self.cleared < self.base
+    }
+
+    /// Advances a watcher that has read everything from the history.
+    pub(super) fn catch_up(&mut self, position: &mut u64) {
+        self.skip(*position);
+        *position = self.end();
+    }
+
     fn push(&mut self, segment: u64, most: usize) {
         let bytes = std::mem::take(&mut self.fresh);
         let positions = std::mem::take(&mut self.fresh_positions);
@@ -319,7 +301,8 @@ impl Topic {
         }
     }
 
-    fn take(&mut self, position: &mut u64) -> NextSegment {
+    /// Takes the next segment and advances `position`.
+    pub(super) fn take(&mut self, position: &mut u64) -> NextSegment {
         let Some(nth) = position.checked_sub(self.base) else {
             return NextSegment::Behind;
         };
@@ -370,7 +353,7 @@ mod tests {
     }
 
     fn take(topics: &mut Topics, (id, position): &mut (TopicId, u64)) -> Option<u64> {
-        match topics.take(*id, position) {
+        match topics.get(*id).take(position) {
             NextSegment::None => None,
             NextSegment::Segment(number, _) => Some(number),
             NextSegment::Behind => panic!("behind"),
@@ -414,7 +397,7 @@ mod tests {
         let (id, mut position) = join(&mut topics, &["/a/07", "/a/99", "/r"], false);
         let keys = Vec::from_iter((0..100).map(|key| format!("/a/{key:02}")).chain(["/r".to_owned()]));
         topics.publish(0, &mut changes(&Vec::from_iter(keys.iter().map(String::as_str))), 1000);
-        let next = topics.take(id, &mut position);
+        let next = topics.get(id).take(&mut position);
         assert!(matches!(next, NextSegment::Segment(0, Some(own)) if *own == [7, 99]));
     }
 
@@ -460,7 +443,7 @@ mod tests {
             assert_eq!(take(&mut topics, &mut quick), Some(number));
             assert!(topics.topics[&id].bytes <= 500);
         }
-        assert!(matches!(topics.take(id, &mut slow), NextSegment::Behind));
+        assert!(matches!(topics.get(id).take(&mut slow), NextSegment::Behind));
         topics.leave(id, slow);
         assert_eq!(topics.topics[&id].waiting.len(), 0);
         // One large change is not.
@@ -493,14 +476,14 @@ mod tests {
                     topics.leave(id, position);
                 }
                 (8, Some(Watcher((id, position), _, queue))) => {
-                    topics.catch_up(*id, position);
+                    topics.get(*id).catch_up(position);
                     *queue = Some([].into());
                 }
                 (9, _) if nth == 0 => {
                     assert_eq!(topics.clear().len(), topics.topics.len());
                     for Watcher((id, position), _, queue) in &mut all {
-                        assert!(*position <= topics.begin(*id));
-                        (*position, *queue) = (topics.begin(*id), Some([].into()));
+                        assert!(*position <= topics.get(*id).begin());
+                        (*position, *queue) = (topics.get(*id).begin(), Some([].into()));
                     }
                 }
                 (_, Some(Watcher(at, _, Some(queue)))) => {
@@ -511,7 +494,7 @@ mod tests {
 
             assert_eq!(topics.watchers(), all.len());
             for Watcher((id, position), _, queue) in &all {
-                assert_eq!(topics.is_behind(*id, *position), queue.is_none());
+                assert_eq!(topics.get(*id).is_behind(*position), queue.is_none());
             }
             for (id, topic) in &topics.topics {
                 assert_eq!(topic.bytes, topic.waiting.iter().map(|waiting| waiting.bytes).sum::<usize>());
