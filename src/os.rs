@@ -3,6 +3,8 @@
 //! The portable form is for development: it lacks the checks of the file system and the evidence that recovery takes
 //! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
 
+#![cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+
 pub(crate) mod addresses;
 pub(crate) mod heap;
 pub(crate) mod mounts;
@@ -53,7 +55,6 @@ pub(crate) fn boot_id() -> Option<[u8; 16]> {
 }
 
 /// The magic number of the file system that holds `dir`, if the system has such numbers.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn file_system(dir: &File) -> io::Result<Option<u64>> {
     either! {
         // The field's type differs between platforms; the magic numbers are 32 bits wide.
@@ -79,33 +80,23 @@ pub(crate) fn usable_bytes(dir: &File) -> Option<u64> {
     Some(blocks.saturating_mul(disk.f_frsize))
 }
 
-/// The size of a physical block of the device that holds `dir`, if it is known.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
-pub(crate) fn physical_block(dir: &File) -> Option<u32> {
-    either! { linux: linux::physical_block(dir), portable: None }
-}
-
 /// The process that holds a `flock` of this file, if the system tells.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn lock_holder(file: &Metadata) -> Option<u32> {
     either! { linux: linux::lock_holder(file), portable: None }
 }
 
 /// Whether the kernel says that a path is the root of a mount. Linux 5.8 and later know that of bind mounts too.
 #[cfg(feature = "backup")]
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn is_mount_root(path: &std::path::Path) -> bool {
     either! { linux: linux::is_mount_root(path), portable: false }
 }
 
 /// The MTU of the route to an address, if the system tells. No packet is sent.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn route_mtu(to: SocketAddr) -> Option<u32> {
     either! { linux: linux::route_mtu(to).ok(), portable: None }
 }
 
 /// Makes the pages of a range present and writable. In the portable form the first store into each page does that.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
     either! {
         linux: map.advise_range(memmap2::Advice::PopulateWrite, range.start, range.len()),
@@ -114,7 +105,6 @@ pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
 }
 
 /// Asks for transparent huge pages in a range of anonymous memory. The kernel may lack them, or be set to give none.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn prefer_huge_pages(map: &MmapRaw, range: &Range<usize>) {
     either! {
         linux: _ = map.advise_range(memmap2::Advice::HugePage, range.start, range.len()),
@@ -124,14 +114,12 @@ pub(crate) fn prefer_huge_pages(map: &MmapRaw, range: &Range<usize>) {
 
 /// Keeps reads and mappings of a file from updating its access time, if the system allows that. The update may wait for
 /// the file system's journal, and `mmap` would hold the lock of the address space meanwhile.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn keep_access_time(file: &File) {
     either! { linux: linux::keep_access_time(file), portable: {} }
 }
 
 /// Opens `file` again by its `path`, for writes past the page cache whose addresses, offsets and lengths are multiples
 /// of `unit`.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn open_direct(path: &std::path::Path, file: &File, unit: u32) -> io::Result<File> {
     either! {
         linux: linux::open_direct(path, file, unit),
@@ -140,7 +128,6 @@ pub(crate) fn open_direct(path: &std::path::Path, file: &File, unit: u32) -> io:
 }
 
 /// Begins to read a range of a file into the page cache, if the system can.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn read_ahead(file: &File, range: Range<u64>) {
     either! { linux: linux::read_ahead(file, range), portable: {} }
 }
@@ -162,7 +149,7 @@ mod linux {
     use std::num::NonZero;
     use std::ops::Range;
     use std::os::unix::fs::MetadataExt;
-    use std::path::{Path, PathBuf};
+    use std::path::Path;
 
     use rustix::fs::{major, minor};
     use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
@@ -211,14 +198,6 @@ mod linux {
         for at in (range.start / PIECE * PIECE..range.end).step_by(PIECE as usize) {
             let _ = rustix::fs::fadvise(file, at, NonZero::new(PIECE), rustix::fs::Advice::WillNeed);
         }
-    }
-
-    pub(super) fn physical_block(dir: &File) -> Option<u32> {
-        let device = dir.metadata().ok()?.dev();
-        let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
-        let size = |queue| fs::read_to_string(device.join(queue).join("physical_block_size")).ok();
-        // A partition has no queue of its own; that of its disk is in the directory above.
-        ["queue", "../queue"].into_iter().find_map(size)?.trim().parse().ok()
     }
 
     #[cfg(feature = "backup")]

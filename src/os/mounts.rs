@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::str::FromStr;
 
 use rustix::fs::{major, minor};
 
@@ -71,24 +72,27 @@ impl MountPoints {
 
 /// The `diskseq` of the device that holds `dir`. Linux 5.15 and later give a disk a new one each time it is attached.
 pub(crate) fn disk_sequence(dir: &File) -> Option<u64> {
-    if PORTABLE {
-        return None;
-    }
-    sequence_of(dir.metadata().ok()?.dev()).or_else(|| {
+    disk_attribute(dir.metadata().ok()?.dev(), "diskseq").or_else(|| {
         // The files of btrfs do not name their device.
         let source = Mount::of(dir)?.source;
         let source = source.starts_with("/dev/").then_some(source)?;
-        sequence_of(fs::metadata(source).ok()?.rdev())
+        disk_attribute(fs::metadata(source).ok()?.rdev(), "diskseq")
     })
 }
 
-fn sequence_of(device: u64) -> Option<u64> {
-    let major = major(device as _);
-    let minor = minor(device as _);
-    let device = format!("/sys/dev/block/{major}:{minor}");
+/// The size of a physical block of the device that holds `dir`, if it is known.
+pub(crate) fn physical_block(dir: &File) -> Option<u32> {
+    disk_attribute(dir.metadata().ok()?.dev(), "queue/physical_block_size")
+}
+
+fn disk_attribute<T: FromStr>(device: u64, name: &str) -> Option<T> {
+    if PORTABLE {
+        return None;
+    }
+    let device = format!("/sys/dev/block/{}:{}", major(device as _), minor(device as _));
     // A partition has none of its own; that of its disk is in the directory above.
-    let read = |name| fs::read_to_string(Path::new(&device).join(name)).ok();
-    ["diskseq", "../diskseq"].into_iter().find_map(read)?.trim().parse().ok()
+    let read = |place| fs::read_to_string(format!("{device}/{place}/{name}")).ok();
+    [".", ".."].into_iter().find_map(read)?.trim().parse().ok()
 }
 
 #[cfg(test)]

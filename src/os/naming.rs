@@ -11,7 +11,6 @@ use std::path::Path;
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] if the name is taken.
-#[cfg_attr(not(feature = "backup"), allow(unreachable_pub))]
 pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     rename_by(&[link_and_remove, rename_exclusively], from, to)
 }
@@ -56,7 +55,6 @@ fn rename_exclusively(_: &Path, _: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Those of the file system.
-#[cfg_attr(not(feature = "backup"), allow(unreachable_pub))]
 pub(crate) fn sync_names(dir: &Path) -> io::Result<()> {
     let lacking = [ErrorKind::InvalidInput, ErrorKind::Unsupported];
     match File::open(dir)?.sync_all() {

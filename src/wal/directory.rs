@@ -476,7 +476,7 @@ pub(super) fn lock_file(file: File, how: FlockOperation, timeout: Duration, plac
 /// The unit of writing: the largest of 4096, the page size and the device's physical block.
 pub(super) fn unit_of(dir: &File) -> u32 {
     let page = rustix::param::page_size() as u32;
-    let block = os::physical_block(dir).unwrap_or(MIN_UNIT);
+    let block = os::mounts::physical_block(dir).unwrap_or(MIN_UNIT);
     MIN_UNIT.max(page).max(block).next_power_of_two().min(MAX_UNIT)
 }
 
