@@ -76,6 +76,13 @@ pub enum ForwardOutcome {
     Overtaking,
 }
 
+impl ForwardOutcome {
+    /// The answer to a query. Some answers have a `number` beside their bytes.
+    pub(crate) fn of_query(number: u64, response: impl Into<Bytes>) -> Self {
+        Self::Applied { index: number, term: 0, response: response.into() }
+    }
+}
+
 /// A proposal never left this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unsent;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use crate::config::limits;
 use crate::core::{Change, Configuration, FEATURES, MemberInfo, Versions};
 use crate::error::ChangeError;
-use crate::network::{Forward, LocalFacts};
+use crate::network::LocalFacts;
 use crate::node::inbox::Request;
 use crate::node::proposal::forwarded_change;
 use crate::types::{LogIndex, NodeId, ReplicaId};
@@ -175,10 +175,7 @@ impl<S> RaftNode<S> {
             return Err(ChangeError::Invalid("too many changes or too long addresses"));
         }
 
-        let (reply, answer) = oneshot::channel();
-        let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
-        self.context().inbox.request(Request::Query(leader, query));
-        let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
+        let answer = self.query(leader, query, timeout).await;
         let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
 
         let me = self.context().me;

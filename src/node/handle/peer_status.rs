@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
 
 use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use crate::network::{Forward, ForwardOutcome, Forwarded, Unsent};
@@ -21,24 +21,15 @@ use crate::wire::query::{STATUS_DECLINES, STATUS_QUERY, STATUS_SLOW, UNPROVEN_QU
 const NO_ANSWER: &str = "it does not answer in time";
 
 impl NodeContext {
-    fn status_flags(&self) -> u64 {
-        let fitness = self.published().fitness;
-        u64::from(fitness.declines) * STATUS_DECLINES + u64::from(fitness.is_slow) * STATUS_SLOW
-    }
-
     /// The answer to another member's query.
     pub(crate) fn answer_query(&self, query: &[u8]) -> ForwardOutcome {
         match query {
-            STATUS_QUERY => ForwardOutcome::Applied {
-                index: self.status_flags(),
-                term: 0,
-                response: self.status_proto(self.view.latest()).encode_to_vec().into(),
-            },
-            UNPROVEN_QUERY => ForwardOutcome::Applied {
-                index: 0,
-                term: 0,
-                response: self.published().support.unproven().unwrap_or_default().into(),
-            },
+            STATUS_QUERY => {
+                let fitness = self.published().fitness;
+                let flags = u64::from(fitness.declines) * STATUS_DECLINES + u64::from(fitness.is_slow) * STATUS_SLOW;
+                ForwardOutcome::of_query(flags, self.status_proto(self.view.latest()).encode_to_vec())
+            }
+            UNPROVEN_QUERY => ForwardOutcome::of_query(0, self.published().support.unproven().unwrap_or_default()),
             _ => ForwardOutcome::Invalid { field: "question".to_owned(), why: "of a newer release".to_owned() },
         }
     }
@@ -52,20 +43,17 @@ impl<S> RaftNode<S> {
     ///
     /// A node without a configuration returns its own status only.
     pub async fn status_of_all(&self, timeout: Duration) -> Vec<MemberStatus> {
-        let timeout = timeout.min(FOREVER);
-        let until = Instant::now() + timeout;
         let mine = self.context().status_proto(self.context().view.latest());
         let queried = mine.peers.iter().map(|peer| {
             let node = peer.node_id;
-            (node, self.query(node, STATUS_QUERY, timeout))
+            (node, self.query(node, STATUS_QUERY, timeout.min(FOREVER)))
         });
         let queried: Vec<_> = queried.collect();
 
         let mut all = vec![member(self.id(), Answer::Status(mine))];
         for (node, answer) in queried {
-            let heard = timeout_at(until, answer).await.ok().and_then(Result::ok);
             let silent = || Answer::Unreachable(NO_ANSWER.to_owned());
-            all.push(member(node, heard.map_or_else(silent, status)));
+            all.push(member(node, answer.await.map_or_else(silent, status)));
         }
 
         all.sort_by_key(|member| member.node_id);
@@ -85,9 +73,7 @@ impl<S> RaftNode<S> {
         if member == self.context().me {
             return is_fit(self.context().status_proto(None));
         }
-        let answer = self.query(member.node, STATUS_QUERY, DEFAULT_DEADLINE);
-        let heard = tokio::time::timeout(DEFAULT_DEADLINE, answer).await;
-        match heard.ok().and_then(Result::ok).map(status) {
+        match self.query(member.node, STATUS_QUERY, DEFAULT_DEADLINE).await.map(status) {
             Some(Answer::Status(heard)) => is_fit(heard),
             _ => false,
         }
@@ -103,12 +89,18 @@ impl<S> RaftNode<S> {
         })
     }
 
-    pub(super) fn query(&self, node: NodeId, query: &'static [u8], timeout: Duration) -> oneshot::Receiver<Forwarded> {
+    /// Sends a query at once. The result is `None` if no answer has come `timeout` later.
+    pub(super) fn query(
+        &self,
+        node: NodeId,
+        query: impl Into<Bytes>,
+        timeout: Duration,
+    ) -> impl Future<Output = Option<Forwarded>> {
         let (reply, answer) = oneshot::channel();
-        let reply = move |answer| drop(reply.send(answer));
-        let query = Forward::query(query, timeout, reply);
+        let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
         self.context().inbox.request(Request::Query(node, query));
-        answer
+        let answer = tokio::time::timeout(timeout, answer);
+        async move { answer.await.ok()?.ok() }
     }
 }
 
@@ -135,8 +127,6 @@ fn status(heard: Forwarded) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     #[test]

@@ -99,7 +99,7 @@ impl<S> RaftNode<S> {
             return Some(self.context().published().support.unproven().unwrap_or_default());
         }
         let answer = self.query(leader, UNPROVEN_QUERY, SPREAD);
-        match timeout_at(end.min(Instant::now() + SPREAD), answer).await.ok()?.ok()?.ok()? {
+        match timeout_at(end, answer).await.ok()??.ok()? {
             ForwardOutcome::Applied { response, .. } => Some(String::from_utf8_lossy(&response).into()),
             _ => None,
         }

@@ -167,11 +167,10 @@ impl Fingerprints {
         if let Some(Ok(index)) = query.strip_prefix(FINGERPRINT_QUERY).map(TryInto::try_into) {
             self.asked = self.asked.max(LogIndex::from_le_bytes(index));
         }
-        ForwardOutcome::Applied {
-            index: self.own.map_or(0, |own| own.index),
-            term: 0,
-            response: self.own.map(StateHashes::encode).unwrap_or_default().into(),
-        }
+        ForwardOutcome::of_query(
+            self.own.map_or(0, |own| own.index),
+            self.own.map(StateHashes::encode).unwrap_or_default(),
+        )
     }
 }
 

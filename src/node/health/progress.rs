@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 
-use super::follower_log::FollowerLog;
+use super::follower_log::FollowerLine;
 use super::lag::Lag;
 use super::repeated_query::RepeatedQuery;
-use super::subject::Observation;
+use super::subject::{Observation, Subject};
 use crate::core::{Message, PeerProgress, RaftCore};
 use crate::network::{Forward, LinkQuality};
 use crate::node::facts::Facts;
@@ -52,7 +52,7 @@ pub(crate) struct Progress {
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
     /// The lines about the members that this node has led. Their limits outlast a term.
-    follower_logs: BTreeMap<NodeId, FollowerLog>,
+    follower_logs: BTreeMap<NodeId, Subject<FollowerLine>>,
     /// Chunks of snapshots that were sent until the last look.
     chunks_sent: u64,
 }
@@ -129,7 +129,7 @@ impl Progress {
             }
             let log = self.follower_logs.entry(follower).or_default();
             if stalled_for == 0 {
-                log.note_progress(look);
+                log.clear(look, FollowerLine::Advances);
             } else if stalled_for < limit {
                 // A new term counts from zero again, which is no progress.
             } else if answers {
@@ -138,12 +138,12 @@ impl Progress {
                      so check its status, its disk and its connections"
                 );
                 stalls.push(text.clone());
-                log.note_stall(look, text);
+                log.raise(look, FollowerLine::Stalls(text));
             } else {
                 let text = format!(
                     "node {follower} makes no progress: it does not answer, so check that it runs and can be reached"
                 );
-                log.note_stall(look, text);
+                log.raise(look, FollowerLine::Stalls(text));
             }
         }
         stalls

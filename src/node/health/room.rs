@@ -4,8 +4,6 @@
 //! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
 //! only a log that prepares no more room counts. A store that keeps returning temporary errors counts as well.
 
-use bytes::Bytes;
-
 use super::repeated_query::RepeatedQuery;
 use crate::network::{Forward, ForwardOutcome};
 use crate::node::facts::Facts;
@@ -91,5 +89,5 @@ pub(crate) fn room_answer(facts: &Facts<'_, impl Medium>, disk_stalls: bool) -> 
     } else {
         HAS_ROOM
     };
-    ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from_static(answer) }
+    ForwardOutcome::of_query(0, answer)
 }

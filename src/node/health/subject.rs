@@ -71,6 +71,8 @@ pub(super) struct Subject<L> {
     newest: Option<(Observation, L)>,
     /// The state is a fault that was observed again since the last [`take_due`](Self::take_due).
     lasts: bool,
+    /// A fault was [raised](Self::raise) and not cleared.
+    is_raised: bool,
     /// The changes since the last line.
     changes: u32,
     changed_at: Micros,
@@ -83,7 +85,16 @@ pub(super) struct Subject<L> {
 
 impl<L> Default for Subject<L> {
     fn default() -> Self {
-        Self { newest: None, lasts: false, changes: 0, changed_at: 0, lines: 0, repeats: 0, logged_at: 0 }
+        Self {
+            newest: None,
+            lasts: false,
+            is_raised: false,
+            changes: 0,
+            changed_at: 0,
+            lines: 0,
+            repeats: 0,
+            logged_at: 0,
+        }
     }
 }
 
@@ -103,6 +114,19 @@ impl<L: Clone> Subject<L> {
         } else {
             self.newest = Some((look, line));
             self.lasts = true;
+        }
+    }
+
+    /// Notes a fault that is new only the first time after it was [cleared](Self::clear).
+    pub(super) fn raise(&mut self, look: Observation, line: L) {
+        let is_new = !std::mem::replace(&mut self.is_raised, true);
+        self.fault(look, line, is_new);
+    }
+
+    /// Notes the end of such a fault, if there is one.
+    pub(super) fn clear(&mut self, look: Observation, line: impl Into<Option<L>>) {
+        if std::mem::take(&mut self.is_raised) {
+            self.change(look, line);
         }
     }
 

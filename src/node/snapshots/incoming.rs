@@ -1,8 +1,5 @@
 //! The export that a follower receives: its progress, and the wait after one for which the disk had no room.
 
-use bytes::Bytes;
-
-use crate::network::ForwardOutcome;
 use crate::snapshot::CopyAttempts;
 use crate::types::{LogIndex, Micros};
 
@@ -53,10 +50,5 @@ impl Incoming {
         }
         self.refusal.take_if(|_| self.failures.is_due(now, free));
         self.arrival.take_if(|arrival| now > arrival.heard_at + SILENCE_LIMIT);
-    }
-
-    /// The answer to the leader's query whether an export is refused.
-    pub(super) fn answer(&self) -> ForwardOutcome {
-        ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from(self.refusal.clone().unwrap_or_default()) }
     }
 }

@@ -165,7 +165,7 @@ impl Snapshots {
 
     /// Tells the leader why this node has no room for an export. The text is empty if it would take one.
     pub(super) fn export_refusal(&self) -> ForwardOutcome {
-        self.incoming.answer()
+        ForwardOutcome::of_query(0, self.incoming.refusal.clone().unwrap_or_default())
     }
 
     pub(super) fn is_taking(&self) -> bool {

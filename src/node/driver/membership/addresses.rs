@@ -109,11 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The answer to [`ADDRESS_QUERY`].
     pub(in crate::node::driver) fn offered_address(&self) -> ForwardOutcome {
         match self.membership.entry_at_start {
-            Some(_) => ForwardOutcome::Applied {
-                index: self.core.configured_at(),
-                term: 0,
-                response: self.local_facts.peer_address.clone().into(),
-            },
+            Some(_) => ForwardOutcome::of_query(self.core.configured_at(), self.local_facts.peer_address.clone()),
             None => ForwardOutcome::Invalid {
                 field: "address".to_owned(),
                 why: "changed in the configuration since the start".to_owned(),

@@ -16,8 +16,6 @@ pub(super) struct Campaigns {
     /// The campaigns that have failed since there was a leader, and the answers to the last one.
     failures: u32,
     last_answers: Answers,
-    /// The subject has been told of these failures.
-    is_failing: bool,
     pub(super) subject: Subject<Line>,
 }
 
@@ -44,17 +42,14 @@ impl Campaigns {
         if has_leader {
             self.answers.clear();
             self.failures = 0;
-            if std::mem::take(&mut self.is_failing) {
-                // The line about the leader says how it has ended.
-                self.subject.change(look, None);
-            }
+            // The line about the leader says how it has ended.
+            self.subject.clear(look, None);
         } else if look.is_excused {
             // The voters are not to blame if this round fails, so it does not count.
             self.answers.clear();
         } else if self.failures > FREE_FAILURES {
-            let is_new = !std::mem::replace(&mut self.is_failing, true);
             let line = Line::Fails { campaigns: self.failures, answers: self.last_answers.clone() };
-            self.subject.fault(look, line, is_new);
+            self.subject.raise(look, line);
         }
     }
 }

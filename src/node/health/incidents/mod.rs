@@ -29,7 +29,7 @@ use changes::Changes;
 use contact::Contact;
 use leader::Leader;
 use line::Line;
-use losses::Losses;
+
 use own_network::{ANSWER_GRACE, OwnNetwork};
 use wall_clock::WallClock;
 
@@ -47,7 +47,7 @@ pub(crate) struct Incidents {
     links: LinkQualities,
     pauses: Subject<Line>,
     wall_clock: WallClock,
-    losses: BTreeMap<NodeId, Losses>,
+    losses: BTreeMap<NodeId, Subject<Line>>,
     own_network: OwnNetwork,
     leader: Leader,
     campaigns: Campaigns,
@@ -134,7 +134,7 @@ impl Incidents {
         let look = self.look_at(core, now);
         self.wall_clock.observe(look, wall);
         for (peer, link) in self.links.all() {
-            self.losses.entry(peer).or_default().observe(look, peer, link);
+            losses::observe(self.losses.entry(peer).or_default(), look, peer, link);
         }
 
         let (seen_term, seen_leader) = std::mem::replace(&mut self.seen, (core.term(), core.leader()));
@@ -211,9 +211,8 @@ impl Incidents {
             .followers
             .values_mut()
             .flat_map(|follower| [&mut follower.contact.subject, &mut follower.catch_up.subject]);
-        let losses = self.losses.values_mut().map(|losses| &mut losses.subject);
 
-        for subject in own.into_iter().chain(followers).chain(losses) {
+        for subject in own.into_iter().chain(followers).chain(self.losses.values_mut()) {
             if let Some(record) = subject.take_due(now) {
                 record.log(node, &self.links);
             }
