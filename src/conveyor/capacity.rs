@@ -6,6 +6,7 @@ use metrics::{describe_gauge, gauge};
 
 use crate::node::{RaftNode, Stale};
 use crate::router::{RouterState, limits};
+use crate::types::AdviceKind;
 
 const USED: &str = "conveyor_raft_state_limit_used_ratio";
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -109,7 +110,7 @@ pub(super) async fn watch_limits(node: RaftNode) {
         for (limit, gauge) in LIMITS.iter().zip(&gauges) {
             gauge.set(limit.share(&state.view));
         }
-        node.advise_of_limits(warnings.update(&state.view));
+        node.context().advise(AdviceKind::NearLimits, warnings.update(&state.view));
     }
 }
 

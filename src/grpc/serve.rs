@@ -525,7 +525,7 @@ impl EdgeBuilder {
         let cluster = Arc::new(ClusterService {
             node: node.clone(),
             roles: roles.clone(),
-            questions: node.budgets_in_use().semaphore("questions to all members", MAX_QUESTIONS),
+            questions: node.context().in_use.semaphore("questions to all members", MAX_QUESTIONS),
         });
         let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
         routes = routes.add_service(accepting!(upgrade, limits.max_message()));
@@ -562,7 +562,7 @@ impl EdgeBuilder {
                 self.request_budget_bytes,
                 limits.max_message(),
                 has_large_commands,
-                node.budgets_in_use(),
+                &node.context().in_use,
             ),
             kinds: self.hosted.request_kinds(),
             overload,
@@ -626,7 +626,7 @@ pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + S
 
 /// The budget of connections.
 fn connection_limit(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connections>) -> ConnectionLimit {
-    let in_use = node.budgets_in_use();
+    let in_use = &node.context().in_use;
     in_use.declare_budget(CONNECTIONS, connections, Connections::len);
 
     let open_files = getrlimit(Resource::Nofile).current;

@@ -9,7 +9,7 @@ use crate::types::AdviceKind;
 
 impl NodeContext {
     /// Shows the advice of this kind in the status, or ends it. This is the only writer, and sends each change.
-    pub(super) fn advise(&self, kind: AdviceKind, text: impl Into<Option<String>>) {
+    pub(crate) fn advise(&self, kind: AdviceKind, text: impl Into<Option<String>>) {
         let text = text.into();
         let mut published = self.published();
         let before = match &text {

@@ -107,7 +107,7 @@ pub(crate) struct NodeContext {
     pub(crate) options: NodeOptions,
     /// The data directory, and what decides its size.
     /// The applier measures the store, and the driver notes whether it is being exported.
-    pub(super) footprint: Footprint,
+    pub(crate) footprint: Footprint,
     /// Statistics of the connections, which the transport keeps; none over a network without them. Fixed.
     pub(crate) transport: Option<TransportObserver>,
     /// The round trip and the lost packets of each peer, for the log. The transport writes them.
@@ -139,7 +139,7 @@ pub(crate) struct NodeContext {
     /// clears it on finding that data was lost, and so does the event loop of a killed node.
     pub(super) confirmed: AtomicBool,
     /// The log was empty at the start, and not under repair. Fixed.
-    pub(super) began_empty: bool,
+    pub(crate) began_empty: bool,
     /// The last index of the log and the wall clock at the start, if the node was the sole voter then. Fixed.
     #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "backups ask for it"))]
     pub(super) sole_start: Option<(LogIndex, Micros)>,

@@ -45,8 +45,6 @@ use super::status::NodeStatus;
 use super::versions::needed_by;
 use crate::core::RaftRole;
 use crate::error::{LeaderHint, ProposeError, SnapshotError, TransferError, WaitError};
-#[cfg(feature = "grpc")]
-use crate::in_use::InUse;
 use crate::node::DefaultStateMachine;
 #[cfg(feature = "grpc")]
 use crate::proto::StatusResponse;
@@ -158,12 +156,6 @@ impl<S> RaftNode<S> {
         RaftNode::of(Arc::clone(&self.inner))
     }
 
-    /// The registry for the budgets of what is built on this node.
-    #[cfg(feature = "grpc")]
-    pub(crate) fn budgets_in_use(&self) -> &InUse {
-        &self.context().in_use
-    }
-
     /// What tells this cluster from one that was founded anew. It is none until the node has joined.
     #[cfg(feature = "grpc")]
     pub(crate) fn founding(&self) -> crate::types::Incarnation {
@@ -175,23 +167,12 @@ impl<S> RaftNode<S> {
         self.context().labels()
     }
 
-    /// Shows in the status that the state is close to its limits, or ends that advice.
-    #[cfg(feature = "conveyor")]
-    pub(crate) fn advise_of_limits(&self, advice: Option<String>) {
-        self.context().advise(crate::types::AdviceKind::NearLimits, advice);
-    }
-
     pub(crate) fn transport(&self) -> Option<&TransportObserver> {
         self.context().transport.as_ref()
     }
 
     pub(crate) fn context(&self) -> &NodeContext {
         &self.inner.context
-    }
-
-    #[cfg(feature = "grpc")]
-    pub(crate) fn footprint(&self) -> super::footprint::Footprint {
-        self.context().footprint.clone()
     }
 
     pub(crate) fn context_handle(&self) -> Arc<NodeContext> {

@@ -216,7 +216,7 @@ fn describe_state_metrics() {
 async fn update_state_metrics(host: &Host, node: &AnyNode) {
     let labels = node.labels().with(&[]);
     if let Some(application) = &host.application
-        && let Some(applied) = node.untyped_within(STATE_TIMEOUT).await
+        && let Ok(applied) = node.open_view(STATE_TIMEOUT).await
     {
         let (counts, bytes) = (application.measure)(&applied.view);
         for (section, count) in counts {

@@ -69,7 +69,7 @@ impl RouterService {
         overload: &Arc<Overload>,
     ) -> Self {
         let node = commands.node.clone();
-        let in_use = node.budgets_in_use();
+        let in_use = &node.context().in_use;
         Self {
             streams: CallStreams::new(node.untyped(), limits, closing.clone(), overload),
             watches: Watches::new(&node, limits, closing).with_cheap_views(),

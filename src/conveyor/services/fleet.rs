@@ -39,7 +39,7 @@ pub(super) struct FleetService {
 
 impl FleetService {
     pub(super) fn new(node: RaftNode, lost_us: Micros) -> Self {
-        let lists = node.budgets_in_use().semaphore("descriptions of the fleet", LISTS);
+        let lists = node.context().in_use.semaphore("descriptions of the fleet", LISTS);
         Self { node, lost_us, lists }
     }
 

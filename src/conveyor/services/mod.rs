@@ -159,7 +159,7 @@ impl Services {
         let limits = capacity::watch_limits(self.node.clone());
         let background = [tokio::spawn(planner), tokio::spawn(woken), tokio::spawn(limits)];
 
-        let in_use = self.node.budgets_in_use();
+        let in_use = &self.node.context().in_use;
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             lists: Lists::new(in_use),

@@ -182,7 +182,7 @@ impl CallStreams {
     ) -> Self {
         let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         Self {
-            permits: node.budgets_in_use().semaphore("streams of proposals", limit),
+            permits: node.context().in_use.semaphore("streams of proposals", limit),
             window: CommandWindow::new(node.commands_per_sync()),
             node,
             closing,

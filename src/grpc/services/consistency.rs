@@ -100,7 +100,7 @@ pub(crate) async fn check_confirmed<S>(node: &RaftNode<S>, deadline: Deadline) -
         let timeout = FOUNDING_WAIT.min(deadline.left() / 2);
         Box::pin(node.wait_for_founding(timeout)).await;
     }
-    if node.is_confirmed() { Ok(()) } else { Err(unconfirmed(node.leader(), node.began_empty())) }
+    if node.is_confirmed() { Ok(()) } else { Err(unconfirmed(node.leader(), node.context().began_empty)) }
 }
 
 fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Status> {

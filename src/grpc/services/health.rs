@@ -28,6 +28,7 @@ use crate::grpc::server::go_away::GoAway;
 use crate::grpc::server::trust::Trust;
 use crate::node::AnyNode;
 use crate::node::{NodeStatus, RaftNode, Stale};
+use crate::types::AdviceKind;
 
 /// The metadata key under which a health check that answers `NOT_SERVING` has [the reason](Probe::why_not).
 pub const HEALTH_REASON: &str = "conveyor-raft-reason";
@@ -223,8 +224,8 @@ impl Probe {
         self.starts = !standing.caught_up;
         self.leader_has_room = standing.leader_has_room;
         self.stale = stale;
-        self.store_is_failing = node.store_is_failing();
-        self.is_removed = node.is_removed();
+        self.store_is_failing = node.context().store_is_failing();
+        self.is_removed = status.advice_by_kind.contains_key(&AdviceKind::Removed);
         self.judge(&status, edge, now, UnixTime::now().as_secs())
     }
 

@@ -126,7 +126,7 @@ impl Queries {
             let queue = lock(&queries.queue);
             queue.workers + queue.waiting.len()
         };
-        queries.node.budgets_in_use().declare_budget("queries", &queries, in_use);
+        queries.node.context().in_use.declare_budget("queries", &queries, in_use);
         queries
     }
 
@@ -177,7 +177,7 @@ impl Queries {
 
         while let Some((query, reply_to)) = self.next_query(is_starting) {
             // The applier may be waiting for the view, so it has to be given back before the wait for the next one.
-            kept.take_if(|state| !self.node.is_current(&state.view));
+            kept.take_if(|state| !self.node.context().view.is_current(&state.view));
             let answered = if let Some(state) = &kept {
                 self.call_host(state, &query)
             } else if self.handlers.shares_views {

@@ -92,7 +92,7 @@ impl Watches {
     pub(crate) fn new<S>(node: &RaftNode<S>, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
         let most = limits.max_watches.min(Semaphore::MAX_PERMITS);
         Self {
-            permits: node.budgets_in_use().semaphore("watches of clients", most),
+            permits: node.context().in_use.semaphore("watches of clients", most),
             own_views: Arc::new(Semaphore::new(OWN_VIEWS)),
             closing,
             views_are_cheap: false,
@@ -177,7 +177,7 @@ impl Watches {
 async fn catch_up<S>(node: &RaftNode<S>, from: WatchFrom, deadline: Deadline) -> Result<(), Status> {
     let caught_up = async {
         // This refusal names the cause, and comes without a wait for a leader.
-        if from == WatchFrom::State || node.began_empty() {
+        if from == WatchFrom::State || node.context().began_empty {
             check_confirmed(node, deadline).await?;
         }
         // This opens no view, since the watch is not within the budget of views yet.

@@ -99,22 +99,6 @@ impl<S> RaftNode<S> {
         let opened = within(timeout, self.context().applied_untyped()).await;
         opened.ok_or(ReadError::Deadline)?.map_err(|why| ReadError::Failed(why.to_string()))
     }
-
-    /// Whether the holder of `view` may use it in place of one that it would [open](Self::open_view) now.
-    pub(crate) fn is_current(&self, view: &AnyView) -> bool {
-        self.context().view.is_current(view)
-    }
-
-    /// As [`RaftNode::applied_within`].
-    #[cfg(feature = "server")]
-    pub(crate) async fn untyped_within(&self, timeout: Duration) -> Option<Arc<Applied<AnyView>>> {
-        within(timeout, self.context().applied_untyped()).await?.ok()
-    }
-
-    /// The number of records in a section of `view`.
-    pub(crate) fn count_section(&self, view: &AnyView, section: &str) -> u64 {
-        self.context().view.count_section(view, section)
-    }
 }
 
 impl<S> RaftNode<S> {
@@ -158,12 +142,6 @@ impl<S> RaftNode<S> {
     #[cfg(feature = "grpc")]
     pub(crate) fn is_confirmed(&self) -> bool {
         self.context().confirmed.load(Ordering::Acquire)
-    }
-
-    /// Whether this node's log was empty at its start.
-    #[cfg(feature = "grpc")]
-    pub(crate) fn began_empty(&self) -> bool {
-        self.context().began_empty
     }
 
     /// Waits at most `timeout` while this node may be about to found its cluster.

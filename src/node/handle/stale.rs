@@ -16,17 +16,6 @@ impl<S> RaftNode<S> {
         self.context().published().standing
     }
 
-    /// Whether this node knows that it was removed from its cluster.
-    #[cfg(feature = "grpc")]
-    pub(crate) fn is_removed(&self) -> bool {
-        self.context().published().advice.contains_key(&crate::types::AdviceKind::Removed)
-    }
-
-    #[cfg(feature = "grpc")]
-    pub(crate) fn store_is_failing(&self) -> bool {
-        self.context().store_is_failing()
-    }
-
     /// Completes once this node is [`stale`](Self::stale). It does not keep the node alive.
     ///
     /// A [`StateWatch`](crate::node::StateWatch) stays open on such a node and continues when the node does. A server

@@ -120,7 +120,7 @@ impl std::fmt::Debug for BackupServiceImpl {
 impl BackupServiceImpl {
     pub(crate) fn of_machine(node: AnyNode, options: BackupOptions, roles: Roles, empty: Arc<MakeReplica>) -> Self {
         let store = Arc::new(BackupStore::unprepared(options.dir, options.limits));
-        let in_use = node.budgets_in_use();
+        let in_use = &node.context().in_use;
         in_use.declare_budget("uploads that come in", &store, BackupStore::uploads_under_way);
         Self {
             preparation: Preparation::start(&store),
@@ -212,7 +212,7 @@ impl BackupServiceImpl {
     /// The state at the applied index.
     async fn freeze(&self) -> Result<FrozenState, Status> {
         // The applier would answer only after its last attempt.
-        if self.node.store_is_failing() {
+        if self.node.context().store_is_failing() {
             let why = self.node.status().advice.unwrap_or_default();
             return Err(errors::state_failed(Code::Unavailable, &why));
         }
@@ -296,7 +296,7 @@ impl BackupServiceImpl {
     }
 
     fn disk(&self) -> Disk {
-        Disk { store: self.store.clone(), series: self.series(), log: self.node.footprint() }
+        Disk { store: self.store.clone(), series: self.series(), log: self.node.context().footprint.clone() }
     }
 
     fn series(&self) -> Series {
@@ -406,7 +406,7 @@ impl Backup for BackupServiceImpl {
             error => unread(&error, &self.node),
         })?;
 
-        let counts = Counts::of(|section| self.node.count_section(&now.view, section));
+        let counts = Counts::of(|section| self.node.context().view.count_section(&now.view, section));
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,
             term: now.id.term,
