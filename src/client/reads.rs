@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::Client;
@@ -16,8 +15,8 @@ use super::failures::is_missing_route;
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry_harmless, time_left};
 use super::sessions::position::request_with_founding;
 use crate::concurrency::lock;
+use crate::grpc::detail;
 use crate::grpc::details::is_final;
-use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::{Compacted, Consistency, ReadOptions};
 use crate::types::{Incarnation, LogIndex};
@@ -26,11 +25,6 @@ use crate::types::{Incarnation, LogIndex};
 const RECHECK_MS: u64 = 250;
 
 impl Client {
-    /// Notes the index of a response with this metadata.
-    pub(super) fn note_index(&self, metadata: &MetadataMap, index: LogIndex) {
-        self.inner.foundings.note(founding::read(metadata), index);
-    }
-
     /// Calls one node after the other until one answers, and also returns its endpoint. `at_least` is the index that
     /// the read asks for, or 0.
     pub(super) async fn read_at_any_node<T, F>(

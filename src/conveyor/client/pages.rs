@@ -1,7 +1,5 @@
 //! Paginated lists.
 
-use std::future::Future;
-
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -11,6 +9,7 @@ use crate::client::error::ClientError;
 use crate::client::reads::read_options;
 use crate::client::retry::{NO_ANSWER, answer_by, pause, request, time_left};
 use crate::grpc::details::is_final;
+use crate::grpc::founding;
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadAnswer, ReadRequest};
@@ -77,7 +76,7 @@ impl Client {
         });
         let (response, endpoint) = answered.await?;
         let (metadata, mut answer, _) = response.into_parts();
-        self.note_index(&metadata, answer.at().unwrap_or_default().index);
+        self.inner.foundings.note(founding::read(&metadata), answer.at().unwrap_or_default().index);
         Ok((answer, endpoint))
     }
 }
@@ -173,18 +172,12 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
     ///
     /// # Errors
     /// As [`next`](Self::next).
-    pub async fn all(mut self) -> Result<Q::Answer, ClientError> {
-        self.read_all().await
+    pub async fn all(self) -> Result<Q::Answer, ClientError> {
+        Ok(self.all_with_endpoint().await?.0)
     }
 
     /// As [`all`](Self::all), and also returns the endpoint that has answered.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     pub(crate) async fn all_with_endpoint(mut self) -> Result<(Q::Answer, String), ClientError> {
-        let all = self.read_all().await?;
-        Ok((all, self.endpoint.unwrap_or_default()))
-    }
-
-    async fn read_all(&mut self) -> Result<Q::Answer, ClientError> {
         let until = self.client.until();
         loop {
             match self.rest(until).await {
@@ -194,7 +187,7 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
                     self.page().token.clear();
                     pause(until).await;
                 }
-                read => return read,
+                read => return Ok((read?, self.endpoint.unwrap_or_default())),
             }
         }
     }

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::reads::read_options;
+use crate::grpc::founding;
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{GetStateRequest, ReadOptions, StateRecord, SummaryRequest, SummaryResponse};
@@ -38,7 +39,7 @@ impl Client {
             async move { router.summary(request).await }
         });
         let (response, _) = answered.await?;
-        self.note_index(response.metadata(), response.get_ref().index);
+        self.inner.foundings.note(founding::read(response.metadata()), response.get_ref().index);
         Ok(response.into_inner())
     }
 
@@ -67,7 +68,7 @@ impl Client {
         });
 
         let ((metadata, state), _) = answered.await?;
-        self.note_index(&metadata, state.index);
+        self.inner.foundings.note(founding::read(&metadata), state.index);
         Ok(state)
     }
 }
