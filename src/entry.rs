@@ -25,7 +25,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-pub(crate) use self::run::{Commands, Sealer, cut, unpack, unpacked_len};
+pub(crate) use self::run::{Commands, Sealer, cut, unpack, unpack_in_pieces, unpacked_len};
 use crate::types::envelope::{self, InSession};
 use crate::types::{Entry, EntryKind, LogId, LogIndex, MAX_TERM, Micros, Term};
 

@@ -271,6 +271,19 @@ pub(crate) fn unpack(frames: Bytes) -> Bytes {
     plain.into()
 }
 
+/// As [`unpack`], in pieces that end with each packed run. A piece is still in the processor's cache when it is read.
+pub(crate) fn unpack_in_pieces(mut frames: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let mut len = 0;
+        let has_packed = frames_in(&frames).flatten().any(|(header, _)| {
+            len += header.frame_len();
+            header.is_packed()
+        });
+        let piece = if has_packed { unpack(frames.split_to(len)) } else { std::mem::take(&mut frames) };
+        (!piece.is_empty()).then_some(piece)
+    })
+}
+
 /// Appends the plain frame of a packed run, or nothing if it does not unpack to its length.
 fn unpack_run(header: &EntryHeader, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let (len, block) = payload.split_first_chunk()?;
@@ -532,6 +545,11 @@ mod tests {
         let frames = unpack([&good[..], &bad].concat().into());
         let found = Vec::from_iter(entries_in(&frames).map(|entry| entry.map(|entry| entry.id.index)));
         assert_eq!(found[59..], [Ok(64), Err(FrameError::Run)]);
+
+        let plain = sealed(&in_session(2), MAX_BYTES);
+        let pieces = unpack_in_pieces([&plain[..], &good, &bad, &plain].concat().into());
+        let expected = [unpack([&plain[..], &good].concat().into()), bad.clone(), plain];
+        assert_eq!(Vec::from_iter(pieces), expected);
 
         let batch = EntryBatch::verify(vec![good, bad], PREV, 62, MAX_BYTES).expect("the checksums are right");
         assert_eq!(batch.suffix(66).err(), Some(FrameError::Run));

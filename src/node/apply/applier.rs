@@ -22,7 +22,7 @@ use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, Put, following, frozen_for};
 use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState, StateView};
-use crate::entry::{EntryRef, entries_in, unpack};
+use crate::entry::{EntryRef, entries_in, frames_in, unpack, unpack_in_pieces, unpacked_len};
 use crate::node::context::NodeContext;
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::outcomes::Outcomes;
@@ -258,17 +258,17 @@ impl<S: StateMachine> Applier<S> {
         match job {
             ApplyJob::Entries { runs, last } => {
                 let begun = Instant::now();
-                let runs = Vec::from_iter(runs.into_iter().map(unpack));
-                self.context.batch_window.note_entries(&runs);
                 let before = current.at.index;
                 if S::TELLS_CHANGES {
                     self.changes.record(self.context.feed.hears_renewals());
                 }
                 let waited = if const { S::INTERNALS.on_disk } {
+                    let runs = Vec::from_iter(runs.into_iter().map(unpack));
+                    self.context.batch_window.note_entries(&runs);
                     self.apply_to_store(current, &runs, last)?;
                     Duration::ZERO
                 } else {
-                    self.apply_in_memory(current, &runs, last)?
+                    self.apply_in_memory(current, runs, last)?
                 };
 
                 let count = current.at.index - before;
@@ -468,12 +468,13 @@ impl<S: StateMachine> Applier<S> {
     fn apply_in_memory(
         &mut self,
         current: &mut CurrentState<S>,
-        runs: &[Bytes],
+        runs: Vec<Bytes>,
         last: LogIndex,
     ) -> Result<Duration, ApplyError> {
         let queued = last.saturating_sub(current.at.index);
         if let Some(policy) = &mut self.policy {
-            policy.begin_job(queued, runs.iter().map(|run| run.len() as u64).sum());
+            let frames = runs.iter().flat_map(|run| frames_in(run)).flatten();
+            policy.begin_job(queued, frames.map(|(header, payload)| unpacked_len(header, payload) as u64).sum());
         }
         self.begin_slice(queued);
         self.keep_initial(current);
@@ -482,7 +483,9 @@ impl<S: StateMachine> Applier<S> {
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
 
-        for mut entries in runs.iter().map(|run| entries_in(run)) {
+        for frames in runs.into_iter().flat_map(unpack_in_pieces) {
+            self.context.batch_window.note_entries(std::slice::from_ref(&frames));
+            let mut entries = entries_in(&frames);
             while !self.context.is_halted()
                 && let Some(entry) = entries.next()
             {
