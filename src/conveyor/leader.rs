@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::ProposeError;
-use crate::node::OwnWatch;
 use crate::node::{NodeView, Proposal, ProposeOptions, RaftNode, RaftRole};
 use crate::router::{OrderedMap, Outcome, RouterCommand, RouterState};
 use crate::types::Micros;
@@ -129,7 +128,7 @@ async fn await_level2(node: &RaftNode) -> Option<()> {
 struct Input<'a> {
     node: &'a RaftNode,
     /// Made after the watch, and dropped before it: a caller's watch is never taken for this one.
-    _own: OwnWatch,
+    _own: Arc<()>,
     watched: Watched,
     tick: tokio::time::Interval,
     /// The newest entry that was seen, and when.

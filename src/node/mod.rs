@@ -60,8 +60,6 @@ pub use watch::{
 pub(crate) use handle::Untyped;
 #[cfg(feature = "grpc")]
 pub(crate) use handle::{AnyNode, within};
-#[cfg(feature = "conveyor")]
-pub(crate) use watch::OwnWatch;
 #[cfg(feature = "grpc")]
 pub(crate) use watch::STALL;
 

@@ -15,6 +15,8 @@ pub(crate) struct Feed {
     state: Mutex<State>,
     /// Bytes that may wait for a slow watcher.
     most_behind: usize,
+    /// Each watch of the node itself holds a clone of this.
+    pub(super) own_watches: Arc<()>,
 }
 
 struct State {
@@ -25,8 +27,6 @@ struct State {
     time_us: Micros,
     /// How often a snapshot replaced the state.
     restored: u64,
-    /// Watches of the node itself.
-    own: usize,
 }
 
 /// The position of a watcher in its topic.
@@ -59,8 +59,8 @@ impl Feed {
                 index: start,
                 time_us,
                 restored: 0,
-                own: 0,
             }),
+            own_watches: Arc::new(()),
             most_behind: behind,
         }
     }
@@ -111,14 +111,7 @@ impl Feed {
     /// Watchers, without the node itself.
     pub(crate) fn watchers(&self) -> usize {
         let state = self.state();
-        state.topics.watchers().saturating_sub(state.own)
-    }
-
-    /// Counts one watch more, or less, as the node's own.
-    #[cfg(feature = "conveyor")]
-    pub(super) fn count_own(&self, is_more: bool) {
-        let own = &mut self.state().own;
-        *own = if is_more { *own + 1 } else { *own - 1 };
+        state.topics.watchers().saturating_sub(Arc::strong_count(&self.own_watches) - 1)
     }
 
     /// Watchers and the entries that are kept for them.

@@ -19,8 +19,6 @@ use crate::concurrency as sync;
 
 pub(crate) use feed::Feed;
 pub use status::NodeWatch;
-#[cfg(feature = "conveyor")]
-pub(crate) use watcher::OwnWatch;
 #[cfg(feature = "grpc")]
 pub(crate) use watcher::STALL;
 pub use watcher::{

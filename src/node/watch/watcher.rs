@@ -270,21 +270,8 @@ impl<S> RaftNode<S> {
     /// Leaves one watch out of [`watchers`](Self::watchers) until this is dropped, which has to live while the watch
     /// does.
     #[cfg(feature = "conveyor")]
-    pub(crate) fn own_watch(&self) -> OwnWatch {
-        let context = self.context_handle();
-        context.feed.count_own(true);
-        OwnWatch(context)
-    }
-}
-
-/// Keeps one of the node's own watches out of the count of watchers while it lives.
-#[cfg(feature = "conveyor")]
-pub(crate) struct OwnWatch(Arc<NodeContext>);
-
-#[cfg(feature = "conveyor")]
-impl Drop for OwnWatch {
-    fn drop(&mut self) {
-        self.0.feed.count_own(false);
+    pub(crate) fn own_watch(&self) -> Arc<()> {
+        Arc::clone(&self.context().feed.own_watches)
     }
 }
 
