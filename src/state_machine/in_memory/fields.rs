@@ -4,8 +4,8 @@
 
 use std::any::type_name;
 use std::collections::BTreeSet;
-use std::fmt;
 use std::mem::{replace, take};
+use std::{fmt, io};
 
 use serde::de::value::MapDeserializer;
 use serde::de::{
@@ -13,9 +13,9 @@ use serde::de::{
     Visitor,
 };
 
-use super::excerpts;
 use super::fingerprint::{of_bytes, of_float, of_integer};
 use super::stored_fields::{Blank, Position, StoredFields, Substitute};
+use super::{Unreadable, excerpts};
 
 /// Deeper values of a state are not followed, so that a deep state needs hardly more stack than without a tracker.
 const DEPTH: usize = 32;
@@ -118,11 +118,12 @@ impl Tracker {
         Tracked { inner, start: self.path.len(), field: self.stored.at, tracker: self }
     }
 
-    /// The field at which decoding has failed with `message`. It is empty for the state as a whole.
-    pub(super) fn failed_field(&self, message: &str) -> String {
-        let missing = message.strip_prefix("missing field `").unwrap_or_default();
+    /// The error at which decoding has failed, with its field. That is empty for the state as a whole.
+    pub(super) fn failure(&self, error: &io::Error) -> Unreadable {
+        let why = error.to_string();
+        let missing = why.strip_prefix("missing field `").unwrap_or_default();
         let path = format!("{}.{}", excerpts::of_path(&self.path), missing.trim_end_matches('`'));
-        path.trim_matches('.').to_owned()
+        Unreadable::at_field(path.trim_matches('.').escape_debug().to_string(), why)
     }
 
     /// The paths of the fields that were ignored, whatever their values.

@@ -11,7 +11,7 @@ use rmp_serde::Deserializer;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::fields::{Mode, Tracker};
-use super::{COMMAND_DEPTH, Unreadable, may_be_too_deep, read, read_with};
+use super::{COMMAND_DEPTH, may_be_too_deep, read, read_with};
 
 /// What a derived `Deserialize` says it expects in place of a variant's name.
 const EXPECTED_VARIANT: &str = "expected variant identifier";
@@ -167,11 +167,7 @@ pub(super) fn explained<V: DeserializeOwned>(bytes: &[u8], error: io::Error) -> 
 pub(super) fn follow<V: DeserializeOwned>(bytes: &[u8], tracker: &mut Tracker) -> io::Result<V> {
     let decoder = Deserializer::from_read_ref(bytes).with_human_readable();
     let decoded = read_with(tracker.follow(PhantomData::<V>), decoder, COMMAND_DEPTH);
-    decoded.map_err(|error| {
-        let why = error.to_string();
-        let field = tracker.failed_field(&why).escape_debug().to_string();
-        io::Error::new(error.kind(), Unreadable::at_field(field, why))
-    })
+    decoded.map_err(|error| io::Error::new(error.kind(), tracker.failure(&error)))
 }
 
 #[cfg(test)]

@@ -127,10 +127,6 @@ fn decode<T>(read: impl FnOnce(&mut Tracker) -> io::Result<T>) -> Decoded<(T, St
     let mut tracker = Tracker::with_fields(StoredFields::new());
     match read(&mut tracker) {
         Ok(state) => Ok((state, tracker.stored)),
-        Err(error) => {
-            let why = error.to_string();
-            let field = tracker.failed_field(&why).escape_debug().to_string();
-            Err((error.kind(), Unreadable::at_field(field, why)))
-        }
+        Err(error) => Err((error.kind(), tracker.failure(&error))),
     }
 }
