@@ -176,9 +176,7 @@ impl ReadMetrics {
 
     /// Counts reads. `consistency` is a position in [`READ_CONSISTENCIES`].
     pub(crate) fn count(&self, consistency: usize, reads: u64) {
-        if let Some(counter) = self.0.get(consistency) {
-            counter.increment(reads);
-        }
+        self.0[consistency].increment(reads);
     }
 }
 

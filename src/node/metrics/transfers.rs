@@ -32,8 +32,6 @@ impl TransferMetrics {
     }
 
     pub(crate) fn ended(&self, how: Transfer) {
-        if let Some(counter) = self.0.get(how as usize) {
-            counter.increment(1);
-        }
+        self.0[how as usize].increment(1);
     }
 }

@@ -99,18 +99,7 @@ fn cure(files: &impl Files, node: NodeId, evidence: &str) -> String {
 }
 
 /// Refuses the start of a lone founder whose id belongs to another cluster. Blocks while it listens for peers.
-pub(super) fn check_start(
-    cluster: &Cluster,
-    me: ReplicaId,
-    recovered: &Recovered,
-    files: &impl Files,
-    transport: Option<&TransportObserver>,
-) -> Result<(), StartError> {
-    let listen = |time| wait_for_claim(transport?, me.node, time);
-    check_founder(cluster, me, recovered.genesis, files, listen)
-}
-
-fn check_founder(
+pub(super) fn check_founder(
     cluster: &Cluster,
     me: ReplicaId,
     genesis: Incarnation,
@@ -138,7 +127,7 @@ fn check_founder(
     Ok(())
 }
 
-fn wait_for_claim(transport: &TransportObserver, node: NodeId, time: Duration) -> Option<Claim> {
+pub(super) fn wait_for_claim(transport: &TransportObserver, node: NodeId, time: Duration) -> Option<Claim> {
     tracing::info!(node, "listening for {time:?} for members of an existing cluster before founding one");
     let begun = Instant::now();
     while begun.elapsed() < time {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::abstention;
 use super::foreign_files::warn_of_foreign_files;
-use super::founding::{check_start, raise_term};
+use super::founding::{check_founder, raise_term, wait_for_claim};
 use super::lines::{log_opened, log_start};
 use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
@@ -179,7 +179,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
         transport.on_failure(move |why| inbox.request(Request::Fail(why)));
     }
 
-    check_start(&cluster, me, &restored.recovered, files, transport)?;
+    check_founder(&cluster, me, restored.recovered.genesis, files, |time| wait_for_claim(transport?, me.node, time))?;
     mark_state_in_memory(files, !replica.state().machine.info().on_disk);
     if let Some(term) = options.start_above_term {
         raise_term(&cluster, me, &mut restored.recovered, term);

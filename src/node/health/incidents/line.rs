@@ -174,27 +174,14 @@ pub(super) enum Committed {
 
 impl Committed {
     pub(super) fn log(self, node: NodeId, leader: Option<NodeId>, term: Term, index: LogIndex) {
-        match self {
+        let text = match self {
             Self::Member { who, was } => {
                 let peer = who.node;
-                tracing::info!(target: TARGET, node, peer, %who, leader, term, index, "a member was {was}");
+                return tracing::info!(target: TARGET, node, peer, %who, leader, term, index, "a member was {was}");
             }
-            Self::Level { from, to } => tracing::info!(
-                target: TARGET,
-                node,
-                leader,
-                term,
-                index,
-                "the cluster has risen to feature level {to}, from {from}"
-            ),
-            Self::Version { from, to } => tracing::info!(
-                target: TARGET,
-                node,
-                leader,
-                term,
-                index,
-                "the state machine has risen to version {to}, from {from}"
-            ),
-        }
+            Self::Level { from, to } => format!("the cluster has risen to feature level {to}, from {from}"),
+            Self::Version { from, to } => format!("the state machine has risen to version {to}, from {from}"),
+        };
+        tracing::info!(target: TARGET, node, leader, term, index, "{text}");
     }
 }
