@@ -13,8 +13,9 @@ const NONE: u32 = 1;
 const DEREGISTERED: u32 = 14;
 
 /// Each line has the number of an output, and fields of the message, each with the field of the output that it has.
+/// `needs` names a field for which a command has a default, but an output has none.
 macro_rules! outputs {
-    ($($number:literal $name:ident { $($target:ident: $field:ident)* })*) => {
+    ($($number:literal $name:ident $(needs $needed:ident)? { $($target:ident: $field:ident)* })*) => {
         impl From<&CommandOutput> for proto::Answer {
             fn from(output: &CommandOutput) -> Self {
                 match output {
@@ -53,7 +54,9 @@ macro_rules! outputs {
                         pipelines: FromProto::from_proto(answer.pipelines).ok()?,
                         remote_users: FromProto::from_proto(answer.remote_users).ok()?,
                     })),
-                    $($number => Self::$name { $($field: FromProto::from_proto(answer.$target).ok()?),* },)*
+                    $($number $(if answer.$needed.is_some())? => Self::$name {
+                        $($field: FromProto::from_proto(answer.$target).ok()?),*
+                    },)*
                     _ => return None,
                 })
             }
@@ -62,9 +65,9 @@ macro_rules! outputs {
 }
 
 outputs! {
-    2 ServiceRegistered { lease_ms: lease_ms revision: revision replaced: replaced }
+    2 ServiceRegistered needs lease_ms { lease_ms: lease_ms revision: revision replaced: replaced }
     3 ServiceDeregistered { groups: groups }
-    4 LeaseRenewed { lease_ms: lease_ms expires_at_ms: expires_at_ms }
+    4 LeaseRenewed needs lease_ms { lease_ms: lease_ms expires_at_ms: expires_at_ms }
     5 Health { previous_health: previous }
     6 Pipeline { version: version }
     7 PipelineDeleted { sidecars: sidecars }
@@ -73,14 +76,14 @@ outputs! {
     10 CheckpointSaved { created_at_ms: created_at_ms revision: revision }
     11 GroupJoined { generation: generation members: members partitions: partitions }
     12 Generation { generation: generation }
-    13 SidecarRegistered { lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped }
+    13 SidecarRegistered needs lease_ms { lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped }
     15 Heartbeat { expires_at_ms: expires_at_ms assignments_revision: assignments_revision }
     16 PipelineAssigned { revision: revision unknown_targets: unknown_targets }
     17 PipelineRevoked { revision: revision }
     18 GroupOffsets { behind: behind }
     19 SourceReported { behind: behind global_watermark: global }
     20 Expired { sidecars: sidecars services: services }
-    21 ServiceRenewed { lease_ms: lease_ms groups: groups revision: revision }
+    21 ServiceRenewed needs lease_ms { lease_ms: lease_ms groups: groups revision: revision }
 }
 
 impl CommandOutput {
