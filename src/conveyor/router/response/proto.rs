@@ -76,7 +76,9 @@ outputs! {
     10 CheckpointSaved { created_at_ms: created_at_ms revision: revision }
     11 GroupJoined { generation: generation members: members partitions: partitions }
     12 Generation { generation: generation }
-    13 SidecarRegistered needs lease_ms { lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped }
+    13 SidecarRegistered needs lease_ms {
+        lease_ms: lease_ms revision: revision pipelines: assignments dropped: dropped
+    }
     15 Heartbeat { expires_at_ms: expires_at_ms assignments_revision: assignments_revision }
     16 PipelineAssigned { revision: revision unknown_targets: unknown_targets }
     17 PipelineRevoked { revision: revision }
