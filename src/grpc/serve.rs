@@ -60,7 +60,7 @@ use super::services::session_ids::SessionIds;
 use super::services::watch::Watches;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
-/// Name of the budget in [`RaftNode::budgets_in_use`].
+/// Name of the budget in [`RaftNode::in_use`].
 const CONNECTIONS: &str = "connections of clients";
 /// Open files that clients leave to the log, snapshots, backups and peers; at most half of the limit.
 const RESERVED_FILES: u64 = 128;
