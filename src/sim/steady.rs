@@ -174,14 +174,8 @@ mod tests {
         let medium = |node: NodeId, sink| Memory::new(&disks[node as usize - 1], sink);
         let mut cluster = SteadyCluster::start(3, &options, RouterStateMachine::new, medium).expect("a leader");
 
-        for offset in 2..=4 {
-            let commit = |partition| RouterCommand::CommitSourceOffset {
-                source_id: "load".into(),
-                partition,
-                offset,
-                rewind: false,
-            };
-            let commands: Vec<_> = (0..100).map(commit).collect();
+        for round in 2..=4 {
+            let commands: Vec<_> = (0..100).map(|nth| RouterCommand::sized(round * 100 + nth, 100, 128)).collect();
             let responses = cluster.commit(&commands).expect("committed");
             let applied = |outcome: &Outcome| matches!(outcome, Outcome::Applied(_));
             assert_eq!(responses.len(), 100);

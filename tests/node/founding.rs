@@ -35,7 +35,7 @@ fn other_member(places: &Places) -> RaftTransport {
 }
 
 async fn takes_commands(node: &RaftNode) -> bool {
-    node.propose(RouterCommand::register_service("mask-0", "transform", "mask:1")).await.is_ok()
+    node.propose(RouterCommand::sized(1, 1, 128)).await.is_ok()
 }
 
 async fn assert_refused(cluster: Cluster) {

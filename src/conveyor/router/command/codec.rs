@@ -14,7 +14,7 @@ use crate::proto;
 use crate::state_machine::CommandError;
 
 const VERSION: u8 = 1;
-const ENVELOPE: usize = 2;
+pub(super) const ENVELOPE: usize = 2;
 
 impl RouterCommand {
     /// Appends the command as a protobuf message, unchecked.
@@ -100,5 +100,20 @@ mod tests {
         assert_eq!(field(&[1]), "payload");
         assert_eq!(field(&[1, 0, 0x0a, 9]), "payload");
         assert_eq!(field(&[1, 0]), "command", "a kind of a newer version");
+    }
+
+    #[test]
+    fn sized_commands_have_their_size() {
+        for bytes in [64, 100, 127, 128, 129, 130, 131, 200, 400] {
+            for number in [0, 1, 127, 128, 1 << 20] {
+                let mut payload = Vec::new();
+                let command = RouterCommand::sized(number, 100, bytes);
+                encode(&command, &mut payload).expect("encodes");
+                let off = payload.len().abs_diff(bytes);
+                assert!(off <= 1, "{bytes}: {}", payload.len());
+                assert!(off == 0 || bytes != 128);
+                assert_eq!(decode(&payload), Ok(command));
+            }
+        }
     }
 }

@@ -600,6 +600,33 @@ impl RouterCommand {
         if enabled { Self::EnablePipeline { pipeline_id } } else { Self::DisablePipeline { pipeline_id } }
     }
 
+    /// A `CommitSourceOffset` of about `bytes` encoded bytes (exact from 64 to about 500), for benchmarks and
+    /// load generators.
+    ///
+    /// `number` selects one of `sources` and is the offset, so commands with rising numbers are all applied.
+    pub fn sized(number: u64, sources: u64, bytes: usize) -> Self {
+        let mut source_id = format!("load/{:08x}", number % sources.max(1));
+
+        // The envelope, then a tag and a length around two fields: tag, length and text of the source, and
+        // tag and value of the offset unless it is 0.
+        let varint = |value: u64| prost::length_delimiter_len(value as usize);
+        let offset = if number == 0 { 0 } else { 1 + varint(number) };
+        let encoded = |id: usize| {
+            let inner = 1 + varint(id as u64) + id + offset;
+            codec::ENVELOPE + 1 + varint(inner as u64) + inner
+        };
+
+        let shortest = source_id.len();
+        let missing = bytes.saturating_sub(encoded(shortest));
+        let mut len = (shortest + missing).min(limits::MAX_ID);
+        while len > shortest && encoded(len) > bytes {
+            len -= 1;
+        }
+
+        source_id.extend(std::iter::repeat_n('.', len - shortest));
+        Self::CommitSourceOffset { source_id, partition: 0, offset: number, rewind: false }
+    }
+
     /// Whether the command may lower an offset or a watermark, which needs the role operator.
     pub fn is_rewind(&self) -> bool {
         matches!(
