@@ -415,6 +415,7 @@ impl<S> RaftNode<S> {
 
     /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine. A client's command
     /// comes with the bytes that it was `decoded_from`.
+    #[inline]
     pub(crate) fn encode_as<T: StateMachine>(
         &self,
         session: Option<InSession>,

@@ -46,6 +46,7 @@ pub fn decode_command<S: StateMachine>(payload: &[u8]) -> Result<S::Command, Com
 }
 
 /// Decodes a command that is not in the log yet, so that a panic only refuses it.
+#[inline]
 pub(crate) fn decode_proposed<S: StateMachine>(command: &[u8]) -> Result<S::Command, CommandError> {
     guarded("decode", || S::decode(command)).map_err(refusal)?
 }
@@ -61,6 +62,7 @@ pub(crate) fn encode<S: StateMachine>(session: Option<InSession>, command: &S::C
 }
 
 /// As [`encode`], for a command that may have been `decoded_from` these bytes. They need not be decoded a second time.
+#[inline]
 pub(crate) fn encode_again<S: StateMachine>(
     session: Option<InSession>,
     command: &S::Command,
@@ -122,6 +124,7 @@ pub(crate) fn encode_with(
     build(session, false, write).map(Bytes::from)
 }
 
+#[inline]
 fn build(
     session: Option<InSession>,
     may_be_large: bool,

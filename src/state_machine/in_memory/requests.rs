@@ -59,7 +59,8 @@ thread_local! {
 /// Runs `decode`, which must not unwind. The first request that it reads is held to the `rules`.
 #[inline]
 pub(crate) fn with_rules<T>(rules: Rules, decode: impl FnOnce() -> T) -> T {
-    RULES.set(Some(rules));
+    // `set` goes through the code for lazy initialisation, which is not always inlined.
+    RULES.replace(Some(rules));
     let decoded = decode();
     RULES.take();
     decoded
