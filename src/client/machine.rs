@@ -30,8 +30,9 @@ use crate::types::LogIndex;
 
 impl Client {
     /// As [`TypedClient::propose`](super::TypedClient::propose), for a program without the state machine's types. It
-    /// takes what [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`]
-    /// returned. It states no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
+    /// takes what [`decode`](crate::StateMachine::decode) reads, and returns the index and what
+    /// [`encode_response`](crate::StateMachine::encode_response) returned. It states no version, unlike
+    /// [`Session::propose_bytes`](super::Session::propose_bytes).
     ///
     /// # Errors
     /// As that call.
