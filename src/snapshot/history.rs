@@ -37,13 +37,13 @@ pub(crate) struct Base {
     pub(crate) last: LogId,
     pub(crate) time_us: Micros,
     /// What it takes of the history; 0 if it is not there.
-    bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// The past states of a data directory that its own log continues.
 #[derive(Debug)]
 pub(crate) struct Past {
-    /// Oldest first. The last is the one from which the node would start.
+    /// Oldest first. The last is the one from which the node would start, if that can be read.
     pub(crate) bases: Vec<Base>,
     lineage: Lineage,
     /// All segments and snapshots in the folder, with their sizes.
@@ -79,7 +79,9 @@ impl Past {
         };
 
         let mut bases = bases_in(&log, true);
-        let oldest_live = bases.first().map_or(0, |base| base.last.index);
+        // If no live snapshot can be read, a name still tells which ones are older.
+        let named = || SnapshotFolder::new(&log).list().ok()?.first().copied();
+        let oldest_live = bases.first().map(|base| base.last).or_else(named).map_or(0, |last| last.index);
         let older = bases_in(&history, false).into_iter().filter(|base| base.last.index < oldest_live);
         let older = older.filter_map(|base| Some(Base { bytes: *sizes.get(&name_of(base.last))?, ..base }));
         bases.splice(..0, (first == 0).then(Base::default).into_iter().chain(older));
@@ -147,7 +149,7 @@ pub(crate) struct HistoryFolder {
     /// The bytes that it holds, or `None` if files have moved since they were counted. It is locked while files move or
     /// are counted.
     held: Mutex<Option<u64>>,
-    /// The readings that have failed beyond its limit, since the last one that has succeeded.
+    /// The readings that have failed beyond its limit, since it has last chosen what to keep.
     failures: AtomicU32,
     /// It has its own lock, since the driver must not wait for the disk.
     reach: Mutex<Option<(LogIndex, Micros)>>,
@@ -183,16 +185,9 @@ impl HistoryFolder {
         self.max_bytes.min(share).min(spare)
     }
 
-    /// The bases that stay within `limit` bytes.
-    fn choose(&self, limit: u64) -> Result<(Past, Vec<Base>), Box<dyn std::error::Error>> {
+    fn read(&self) -> Result<Past, Box<dyn std::error::Error>> {
         self.create()?;
-        let past = Past::read(&self.dir)?;
-        if let Some(why) = past.trouble {
-            return Err(why.into());
-        }
-        self.failures.store(0, Relaxed);
-        let bases = past.within(limit);
-        Ok((past, bases))
+        Ok(Past::read(&self.dir)?)
     }
 }
 
@@ -216,21 +211,30 @@ impl History for HistoryFolder {
         let mut files = files_in(&self.dir);
         let bytes = files.values().sum();
         let limit = self.limit(bytes, room, keep_free);
-        let chosen = (self.max_bytes > 0).then(|| self.choose(limit)).transpose();
-        // A history that cannot be read goes as a whole, but only if the error lasts beyond its limit. A full one
-        // exceeds that with each new file.
-        if let Err(why) = &chosen
-            && (bytes <= limit || self.failures.fetch_add(1, Relaxed) < READINGS)
-        {
-            tracing::warn!(%why, "the history cannot be read");
-            *held = Some(bytes);
-            return Vec::new();
-        }
+        let past = (self.max_bytes > 0).then(|| self.read()).transpose();
+        let trouble = match &past {
+            Ok(past) => past.as_ref().and_then(|past| past.trouble.clone()),
+            Err(why) => Some(why.to_string()),
+        };
 
-        let chosen = chosen.inspect_err(|why| tracing::warn!(%why, "no history is kept")).ok().flatten();
-        let (kept, written, oldest) = match chosen {
-            Some((past, bases)) => (past.files_for(&bases), past.lineage.written, bases.first().copied()),
-            None => Default::default(),
+        // What cannot be read goes, but only if the error lasts beyond the limit. A full history exceeds that with each
+        // new file.
+        if let Some(why) = trouble {
+            if bytes <= limit || self.failures.fetch_add(1, Relaxed) < READINGS {
+                tracing::warn!(%why, "the history cannot be read");
+                *held = Some(bytes);
+                return Vec::new();
+            }
+            tracing::warn!(%why, "the history keeps only the states that can be read");
+        }
+        self.failures.store(0, Relaxed);
+
+        let (kept, written, oldest) = match past {
+            Ok(Some(past)) => {
+                let bases = past.within(limit);
+                (past.files_for(&bases), past.lineage.written, bases.first().copied())
+            }
+            Ok(None) | Err(_) => Default::default(),
         };
 
         *held = Some(kept.iter().filter_map(|name| files.remove(name)).sum());

@@ -43,7 +43,8 @@ impl Earlier {
     pub(super) fn find(dir: &Path, log: &OfflineLog<'_, DirReader>, until: Option<LogPoint>) -> Option<Self> {
         let past = Past::read(dir).ok()?;
         let (newest, older) = past.bases.split_last()?;
-        if !leads_to(log, newest.last) {
+        // The last base is in the history only if no live snapshot can be read.
+        if newest.bytes > 0 || !leads_to(log, newest.last) {
             return None;
         }
 

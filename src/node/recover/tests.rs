@@ -317,7 +317,7 @@ fn open_log(dir: &Path) -> (LogStorage<MappedDir>, mpsc::Receiver<MediumEvent>) 
 }
 
 /// A log with these entries of term 1, and a snapshot of a blank state at `snapshot`.
-fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
+fn by_hand(dir: &Path, entries: &[NewEntry], snapshots: impl IntoIterator<Item = LogId>) {
     let (mut log, events) = open_log(dir);
     let founder = log.incarnation();
     log.write(Write {
@@ -336,7 +336,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
     };
     while !durable(&mut log) {}
 
-    if let Some(last) = snapshot {
+    for last in snapshots {
         let head = SnapshotHead {
             cluster: BY_HAND.cluster,
             genesis: founder,
@@ -541,6 +541,31 @@ fn a_full_history_loses_nothing_while_a_snapshot_cannot_be_read() {
 
     fs::rename(&aside, &live).expect("moved");
     assert_eq!(history.surplus(None, 0).len(), 1, "it is beyond its limit");
+}
+
+#[test]
+fn a_full_history_keeps_its_other_states_and_its_limit_if_a_snapshot_stays_unreadable() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let dir = folder.path();
+    by_hand(dir, &poisoned(), [1, 2, 3].map(|index| LogId::new(1, index)));
+    let [oldest, older, live] = [1, 2, 3].map(|index| format!("snap-{index:016x}-000000000001"));
+    let history = HistoryFolder::new(dir, fs::metadata(dir.join(&older)).expect("its size").len());
+    assert!(history.take(&older));
+
+    // The second error is tolerated for as long as the first.
+    for unreadable in [&live, &oldest] {
+        fs::rename(dir.join(unreadable), dir.join("aside")).expect("moved");
+        std::os::unix::fs::symlink("nowhere", dir.join(unreadable)).expect("a link");
+        assert!(history.take(&oldest));
+
+        let path = format!("{HISTORY_DIR}/{oldest}");
+        assert!((0..10).all(|_| history.surplus(None, 0).is_empty()), "{unreadable}");
+        assert_eq!(history.surplus(None, 0), [(path.clone(), None)], "{unreadable}");
+        assert_eq!(until(dir, 1).expect("the log has that entry").plan().snapshot, None);
+
+        fs::rename(dir.join(path), dir.join(&oldest)).expect("moved");
+        fs::rename(dir.join("aside"), dir.join(unreadable)).expect("moved");
+    }
 }
 
 #[test]
