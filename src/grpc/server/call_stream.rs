@@ -263,8 +263,9 @@ async fn serve<C: Calls>(
         }
 
         let is_held = starter.is_held(&calls);
-        let of_name = starter.of_name.as_ref().filter(|_| is_held).map(|(window, _)| window.wait());
         let may_go_on = end.is_none() && in_flight.has_room(C::MAX_IN_FLIGHT) && outbox.has_room();
+        // A stream that could not start if it were called would stop the line.
+        let of_name = starter.of_name.as_ref().filter(|_| is_held && may_go_on).map(|(window, _)| window.wait());
         let has_work = starter.message.is_some() || starter.backlog > 0;
         let may_read = may_go_on && !has_work;
         let may_start = may_go_on && has_work && !is_held;

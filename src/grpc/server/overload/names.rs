@@ -167,11 +167,21 @@ impl NameWindow {
         self.commands.set(commands);
         self.bytes.set(bytes);
         self.senders.set(commands.min(1));
+        let has_waited = self.has_waited;
         self.has_waited &= before == 0 && commands == 0;
 
         if commands > before {
             self.name.note_call();
-        } else if commands < before && self.commands.total() < self.size {
+        }
+        if commands < before || commands > before && has_waited {
+            self.call_next();
+        }
+    }
+
+    /// Calls only one stream, which passes the call on once it has taken its part. So the line keeps its order, and
+    /// stops when the window is full.
+    fn call_next(&self) {
+        if self.commands.total() < self.size {
             self.name.has_room.notify_one();
         }
     }
@@ -181,7 +191,7 @@ impl NameWindow {
         let line = (self.commands.own() == 0).then(|| Arc::clone(&self.name));
         async move {
             match line {
-                // The streams that hold the window may be dropped, or not be read.
+                // The streams that hold the window may not be read.
                 Some(name) => _ = timeout(BACKLOG_TIME, name.has_room.notified()).await,
                 None => sleep(BACKLOG_TIME).await,
             }
@@ -223,6 +233,16 @@ impl NameWindow {
     }
 }
 
+impl Drop for NameWindow {
+    fn drop(&mut self) {
+        self.hold(0, 0);
+        // It was called, but has started nothing.
+        if self.has_waited {
+            self.call_next();
+        }
+    }
+}
+
 #[cfg(test)]
 impl Names {
     pub(crate) fn writer(&self, name: &str) -> Arc<Name> {
@@ -246,6 +266,12 @@ mod tests {
             window
         };
         ((0..streams).map(start).collect(), name.commands.total())
+    }
+
+    fn with_run(name: &Arc<Name>) -> NameWindow {
+        let mut window = NameWindow::new(Arc::clone(name));
+        window.has_run = true;
+        window
     }
 
     #[test]
@@ -317,7 +343,7 @@ mod tests {
         let names = Names::default();
         let [busy, _quiet] = ["busy", "quiet"].map(|name| names.writer(name));
         let (mut holders, _) = flood(&busy, 1, 512, 1);
-        let mut streams = [(); 2].map(|()| NameWindow { has_run: true, ..NameWindow::new(Arc::clone(&busy)) });
+        let mut streams = [(); 2].map(|()| with_run(&busy));
         assert_eq!(streams.each_mut().map(|stream| stream.room_within(|_| 512)), [0, 0]);
         let mut waits = streams.each_ref().map(|stream| Box::pin(stream.wait()));
         assert_eq!(waits.each_mut().map(FutureExt::now_or_never), [None, None]);
@@ -334,6 +360,42 @@ mod tests {
 
         tokio::time::advance(2 * BACKLOG_TIME).await;
         assert_eq!(waits[1].as_mut().now_or_never(), Some(()), "the holder has stalled");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_line_moves_on_in_order_until_the_window_is_full() {
+        for is_dropped in [false, true] {
+            let names = Names::default();
+            let [busy, _quiet] = ["busy", "quiet"].map(|name| names.writer(name));
+            let (mut holders, _) = flood(&busy, 1, 512, 1);
+            let mut line = Vec::new();
+            for _ in 0..6 {
+                let mut stream = with_run(&busy);
+                assert_eq!(stream.room_within(|_| 512), 0);
+                line.push((Box::pin(stream.wait()), stream));
+            }
+            let mut called = || {
+                let ended = Vec::from_iter(line.iter_mut().map(|(wait, _)| wait.as_mut().now_or_never().is_some()));
+                assert!(!ended[1..].contains(&true), "{ended:?}");
+                let (_, mut stream) = ended[0].then(|| line.remove(0))?;
+                stream.has_waited = true;
+                Some(stream)
+            };
+            assert!(called().is_none());
+
+            if is_dropped {
+                holders.clear();
+            } else {
+                holders[0].hold(0, 0);
+            }
+            drop(called().expect("the first is called, but leaves"));
+            while let Some(mut stream) = called() {
+                assert!(stream.room_within(|_| 512) >= 200);
+                stream.hold(200, 0);
+                holders.push(stream);
+            }
+            assert_eq!(busy.commands.total(), 600);
+        }
     }
 
     #[test]
