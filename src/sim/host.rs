@@ -257,9 +257,7 @@ impl<S: StateMachine> Host<S> {
         let snapshots = Queue::default();
         let folder = SnapshotFolder::new(made.log.files());
         let mut driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots));
-        if rates.job_entries > 0 {
-            driver.set_job_entries(rates.job_entries);
-        }
+        driver.set_job_entries(rates.job_entries);
 
         self.process = Some(Box::new(Process {
             me,

@@ -111,6 +111,10 @@ impl<W: Workload> World<W> {
             host.slow_until = 0;
             host.throttled_until = 0;
             host.apply_delay = 0;
+            // Small jobs slow a replay down: each one that ends within a frame has the log fetch the rest again.
+            if let Some(process) = &mut host.process {
+                process.driver.set_job_entries(self.rates.job_entries);
+            }
         }
 
         for node in 1..=nodes {

@@ -106,10 +106,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.context.set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
-    /// Gives the applier only few entries in each job, so that it also rests within frames.
+    /// Gives the applier only few entries in each job, so that it also rests within frames; 0 = as usual.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn set_job_entries(&mut self, entries: u64) {
-        self.applying.job_entries = entries;
+        self.applying.job_entries = if entries == 0 { JOB_ENTRIES } else { entries };
     }
 
     /// Asks the leader's state machine for a command that is due: once a second, and after each such command.
