@@ -99,6 +99,8 @@ fn as_many_segments_are_reused_as_without_direct_writes() {
             // A log that is continued keeps the mapping of its segment for longer.
             append_durably(&mut node, 1);
             node.log.close().expect("closes");
+            // An event that was not handled may hold the descriptor of a prepared segment.
+            drop(node.events);
             let mut node = open(&disk.path().join(direct.to_string()), direct);
             for round in 1..=6 {
                 while node.log.segments() < 2 {
