@@ -1,4 +1,4 @@
-//! The README's large map, set up as in `benches/peers`.
+//! A large map, set up as in `benches/peers`.
 
 use std::path::Path;
 use std::sync::Arc;
