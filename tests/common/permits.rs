@@ -9,7 +9,6 @@ use std::path::Path;
 use std::thread::{available_parallelism, sleep};
 use std::time::Duration;
 
-const CLUSTERS_PER_CORE: usize = 3;
 const PAUSE: Duration = Duration::from_millis(20);
 
 thread_local! {
@@ -37,9 +36,12 @@ impl Drop for Permit {
 /// for good.
 pub(crate) fn take() {
     let cores = available_parallelism().map_or(1, usize::from);
+    // The program `long` keeps its clusters under load, and runs builds and further tests beside them.
+    let per_core = if env!("CARGO_CRATE_NAME") == "long" { 1 } else { 3 };
+
     HELD.with_borrow_mut(|held| {
         if let Some(held @ None) = held {
-            *held = Some(lock_one_of(CLUSTERS_PER_CORE * cores, Path::new(env!("CARGO_TARGET_TMPDIR"))));
+            *held = Some(lock_one_of(per_core * cores, Path::new(env!("CARGO_TARGET_TMPDIR"))));
         }
     });
 }
