@@ -40,6 +40,13 @@ pub(crate) struct Base {
     pub(crate) bytes: u64,
 }
 
+impl Base {
+    /// Whether its snapshot lies in the folder of history. A live snapshot does not, and the empty state has none.
+    pub(crate) fn is_in_history(&self) -> bool {
+        self.bytes > 0
+    }
+}
+
 /// The past states of a data directory that its own log continues.
 #[derive(Debug)]
 pub(crate) struct Past {
@@ -96,7 +103,7 @@ impl Past {
         let segments = &self.lineage.segments;
         let unneeded = segments.iter().rposition(|segment| segment.after <= oldest.last.index).unwrap_or(0);
         let segments = segments.iter().skip(unneeded).filter(|segment| segment.is_history);
-        let snapshots = bases.iter().filter(|base| base.bytes > 0).map(|base| name_of(base.last));
+        let snapshots = bases.iter().filter(|base| base.is_in_history()).map(|base| name_of(base.last));
         segments.map(|segment| segment.name.clone()).chain(snapshots).collect()
     }
 
@@ -116,7 +123,7 @@ impl Past {
             let are_large = bases.iter().map(|base| base.bytes).sum::<u64>() > limit / SNAPSHOT_DIVISOR;
             let are_many =
                 bases.len() > MAX_STATES || bases.len() > FEW_STATES && are_large && self.bytes_for(&bases) > limit;
-            let inner = (1..bases.len().saturating_sub(1)).rev().filter(|nth| are_many && bases[*nth].bytes > 0);
+            let inner = (1..bases.len().saturating_sub(1)).rev().filter(|nth| are_many && bases[*nth].is_in_history());
             match inner.min_by_key(|nth| self.gap(bases[nth - 1].last.index, bases[nth + 1].last.index)) {
                 Some(nth) => bases.remove(nth),
                 None => return bases,
@@ -225,7 +232,10 @@ impl History for HistoryFolder {
                 *held = Some(bytes);
                 return Vec::new();
             }
-            tracing::warn!(%why, "the history keeps only the states that can be read");
+            match past {
+                Ok(_) => tracing::warn!(%why, "the history keeps only the states that can be read"),
+                Err(_) => tracing::warn!(%why, "the whole history is deleted, since it still cannot be read"),
+            }
         }
         self.failures.store(0, Relaxed);
 

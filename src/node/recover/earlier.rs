@@ -44,7 +44,7 @@ impl Earlier {
         let past = Past::read(dir).ok()?;
         let (newest, older) = past.bases.split_last()?;
         // The last base is in the history only if no live snapshot can be read.
-        if newest.bytes > 0 || !leads_to(log, newest.last) {
+        if newest.is_in_history() || !leads_to(log, newest.last) {
             return None;
         }
 
