@@ -102,6 +102,13 @@ fn as_many_segments_are_reused_as_without_direct_writes() {
             // An event that was not handled may hold the descriptor of a prepared segment.
             drop(node.events);
             let mut node = open(&disk.path().join(direct.to_string()), direct);
+
+            // Whether this segment is a reused one depends on how far its preparation had come before the restart.
+            while node.log.counters().segments_prepared == 0 {
+                node.step();
+            }
+            let at_start = node.log.counters().segments_recycled;
+
             for round in 1..=6 {
                 while node.log.segments() < 2 {
                     append_durably(&mut node, 1);
@@ -114,7 +121,7 @@ fn as_many_segments_are_reused_as_without_direct_writes() {
                 node.log.pump();
                 handle_until(&mut node, "Trimmed");
             }
-            node.log.counters().segments_recycled
+            node.log.counters().segments_recycled - at_start
         });
         assert_eq!(reused, [5, 5]);
     }
