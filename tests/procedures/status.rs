@@ -66,9 +66,7 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
     let sides = [true, false];
     let both_up = |status: &Value| {
         let up = |class| sides.iter().all(|side| is_up(status, 2, class, *side));
-        // A dialled connection is up a moment before it is registered, and has no figures until then.
-        let has_figures = link(status, 2, "data", true).is_some_and(|link| link["epoch"].as_u64() > Some(0));
-        up("control") && up("data") && has_figures
+        up("control") && up("data")
     };
     let shown = until(&site, "both classes of both sides", both_up);
     let data = link(&shown, 2, "data", true).expect("a row");

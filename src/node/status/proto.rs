@@ -211,8 +211,9 @@ fn wanted(row: &mut proto::PeerLink, of: &DialledClass) {
     let state = match of.state {
         LinkState::Down => proto::LinkState::Down,
         LinkState::Dialling => proto::LinkState::Dialling,
-        LinkState::Hello => proto::LinkState::Hello,
-        LinkState::Up => proto::LinkState::Up,
+        LinkState::Up if row.state() == proto::LinkState::Up => proto::LinkState::Up,
+        // The state and the figures are read one after the other, and a row that is up must have both.
+        LinkState::Hello | LinkState::Up => proto::LinkState::Hello,
     };
     row.class = of.class.name().to_owned();
     row.dialled = true;
@@ -276,5 +277,13 @@ mod tests {
         assert_eq!((row.connects, row.stalls), (2, 1));
         assert_eq!((row.downs[0].reason.as_str(), row.downs[0].count), ("timeout", 3));
         assert_eq!((row.epoch, row.oldest_unanswered_ms), (0, None));
+    }
+
+    #[test]
+    fn a_connection_is_not_up_before_it_has_figures() {
+        let up = DialledClass { class: LinkClass::Data, state: LinkState::Up, connects: 1, stalls: 0, downs: vec![] };
+        let peer = PeerTransport { dialled: vec![up], ..PeerTransport::default() };
+
+        assert_eq!(links(&peer)[0].state(), proto::LinkState::Hello);
     }
 }
