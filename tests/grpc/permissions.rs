@@ -83,7 +83,7 @@ fn needed() -> BTreeMap<String, Option<Role>> {
 #[cfg(feature = "conveyor")]
 fn needed_by_conveyor() -> Vec<(String, Option<Role>)> {
     let mut rows = Vec::new();
-    for service in dynamic::conveyor_services() {
+    for service in &*dynamic::CONVEYOR_SERVICES {
         let role = match service.name() {
             "BackupService" => Role::Operator,
             _ => Role::Writer,

@@ -5,13 +5,12 @@
 //! parts are optional. An error is written as `!Code` and a part of its text, the end of a stream as `!Ok`.
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
 
 use bytes::Bytes;
 use conveyor_raft::conveyor::Services;
 use conveyor_raft::quic::ClientRole;
 use prost::Message;
-use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, ServiceDescriptor, Value};
+use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, Value};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -60,8 +59,7 @@ struct Call {
 
 impl Call {
     async fn begin(channel: &Channel, name: &str, request: &str) -> Self {
-        static SERVICES: LazyLock<Vec<ServiceDescriptor>> = LazyLock::new(dynamic::conveyor_services);
-        let mut methods = SERVICES.iter().flat_map(|service| service.methods());
+        let mut methods = dynamic::CONVEYOR_SERVICES.iter().flat_map(|service| service.methods());
         let method = methods.find(|method| dynamic::path(method).ends_with(name)).expect(name);
         let first = Bytes::from(parse(method.input(), request).encode_to_vec());
         let (requests, more) = mpsc::channel(1);

@@ -1,5 +1,7 @@
 //! Calls by method name with raw bytes as messages, for callers without generated code.
 
+#[cfg(feature = "conveyor")]
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -90,9 +92,9 @@ pub(crate) fn path(method: &MethodDescriptor) -> String {
 
 /// The services that Conveyor's own programs call.
 #[cfg(feature = "conveyor")]
-pub(crate) fn conveyor_services() -> Vec<prost_reflect::ServiceDescriptor> {
+pub(crate) static CONVEYOR_SERVICES: LazyLock<Vec<prost_reflect::ServiceDescriptor>> = LazyLock::new(|| {
     let mut pool = prost_reflect::DescriptorPool::global();
     let set = conveyor_raft::proto::conveyor_etl::FILE_DESCRIPTOR_SET;
     pool.decode_file_descriptor_set(set).expect("descriptors");
     pool.services().collect()
-}
+});
