@@ -1,10 +1,11 @@
 //! Which starts fail if the state machine stops at an entry of the log, and how that entry is skipped.
 
 use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
 
 use conveyor_raft::server::{ServerBuilder, TestServer};
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StartError};
+use conveyor_raft::{ApplyContext, ChangeError, InMemory, SerdeStateMachine, StartError};
 
 use crate::common::clusters::{self, Places, builder, config, leader};
 use crate::common::processes::{BINARY, Site, TIMEOUT};
@@ -51,7 +52,13 @@ async fn a_sole_voter_does_not_start_with_a_part_of_its_state_unless_it_may() {
 
     let node = builder(config(1)).allow_stopped_replay(true).start(Broken::default(), places.cluster(1)).await;
     let node = leader(&[node.expect("allowed")]).await;
-    node.skip_entry(index).await.expect("skipped");
+    // A new leader refuses changes until it has committed an entry of its term.
+    let (begun, mut skipped) = (Instant::now(), node.skip_entry(index).await);
+    while skipped == Err(ChangeError::Busy) && begun.elapsed() < TIMEOUT {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        skipped = node.skip_entry(index).await;
+    }
+    skipped.expect("skipped");
     node.shutdown().await;
     let node = watched(builder(config(1)).start(Broken::default(), places.cluster(1)).await.expect("it starts"));
     assert_eq!(node.state().await.0, 301);
