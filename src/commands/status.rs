@@ -271,7 +271,8 @@ fn show_links(peer: &PeerStatus) -> String {
     }
     let frames = peer.frames.iter().map(|of| format!("{} {}/{}", of.kind, count(of.sent), count(of.received)));
     let frames: Vec<_> = frames.collect();
-    let _ = write!(text, "    frames sent/received: {}", frames.join(", "));
+    let frames = if frames.is_empty() { "none".to_owned() } else { frames.join(", ") };
+    let _ = write!(text, "    frames sent/received: {frames}");
     text
 }
 
@@ -341,5 +342,6 @@ mod tests {
         assert_eq!(lines[3].join(" "), "data ended: 1,200 timeout, 1 revoked");
         let frames = "frames sent/received: heartbeat 7/1,000";
         assert_eq!(lines[4].join(" "), frames);
+        assert!(show_links(&PeerStatus::default()).ends_with("frames sent/received: none"));
     }
 }
