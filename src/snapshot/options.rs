@@ -17,7 +17,7 @@ const STAGGER_DIVISOR: u64 = 5;
 pub struct SnapshotOptions {
     /// Takes a snapshot after this many applied entries. 0: not by entries. Default 100,000.
     ///
-    /// At this default, their number causes at most one snapshot a second.
+    /// At this default, their number causes at most one snapshot in five seconds.
     pub every_entries: u64,
     /// Takes a snapshot after this many bytes of applied entries. 0: not by bytes. Default 64 MiB.
     pub every_bytes: u64,
@@ -97,9 +97,9 @@ impl SnapshotOptions {
     }
 
     /// How long after a snapshot the number of entries causes no other, in microseconds. Runs bring the default number
-    /// dozens of times a second.
+    /// dozens of times a second, and even one snapshot a second takes a tenth of the processor time of a small map.
     pub(crate) fn pause_by_entries(&self) -> u64 {
-        if self.every_entries == Self::default().every_entries { 1_000_000 } else { 0 }
+        if self.every_entries == Self::default().every_entries { 5_000_000 } else { 0 }
     }
 
     /// The bytes of entries for which `node` waits after its snapshot at `index`, which has `snapshot_bytes`.

@@ -110,7 +110,7 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
 }
 
 #[test]
-fn the_default_number_of_entries_causes_no_snapshot_within_a_second_of_the_last() {
+fn the_default_number_of_entries_causes_no_snapshot_within_five_seconds_of_the_last() {
     let (mut drivers, node) = led_with(&[1], |_| {});
     drivers.run(SECOND, |_| false);
     let began = drivers.now;
@@ -133,7 +133,7 @@ fn the_default_number_of_entries_causes_no_snapshot_within_a_second_of_the_last(
     }
     assert_eq!(drivers.node(node).context.applied_index(), due_at);
 
-    drivers.run(began + SECOND - MILLI - drivers.now, |_| false);
+    drivers.run(began + 5 * SECOND - MILLI - drivers.now, |_| false);
     assert!(!is_taken());
     assert!(drivers.run(2 * SECOND, |_| is_taken()));
 }
