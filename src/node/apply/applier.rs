@@ -491,15 +491,16 @@ impl<S: StateMachine> Applier<S> {
             {
                 waited += self.attend_to_readers(current);
                 self.apply_next(current, following(current.at.index, entry)?)?;
+                self.slice.add(1);
+                self.apply_stretch(current, &mut entries.run)?;
 
-                if self.slice.count() && self.policy.is_some() {
+                if self.policy.is_some() && self.slice.ends_after(0) {
                     self.end_slice(current, true);
                     self.answer_so_far(current);
                     self.begin_slice(last.saturating_sub(current.at.index));
                     // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
                     waited += self.withdraw_view(Duration::ZERO);
                 }
-                self.apply_stretch(current, &mut entries.run)?;
             }
         }
 

@@ -79,25 +79,34 @@ impl Slice {
         work.took >= self.limit
     }
 
-    /// Counts an entry, and returns whether the slice is over. Reads the clock for few entries only, since that takes
+    /// Whether the slice is over with this many `more` entries. Reads the clock for few entries only, since that takes
     /// as long as a fast command.
     #[inline]
-    pub(crate) fn count(&mut self) -> bool {
-        self.entries += 1;
-        let looks = self.entries.is_power_of_two() || self.entries.is_multiple_of(LOOK_EVERY);
+    pub(crate) fn ends_after(&self, more: u64) -> bool {
+        let entries = self.entries + more;
+        let looks = entries.is_multiple_of(LOOK_EVERY) || entries < LOOK_EVERY && entries.is_power_of_two();
         looks && self.ends_with(self.work())
     }
 
-    /// How many more entries it takes until [`count`](Self::count) reads the clock.
-    #[inline]
-    pub(crate) fn until_look(&self) -> u64 {
-        let next = self.entries + 1;
-        next.next_power_of_two().min(next.next_multiple_of(LOOK_EVERY)) - self.entries
-    }
-
-    /// Counts fewer entries than that.
+    /// Counts applied entries.
     #[inline]
     pub(crate) fn add(&mut self, entries: u64) {
         self.entries += entries;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slice_that_has_run_out_ends_at_the_next_reading_of_the_clock() {
+        let mut slice = Slice { limit: Duration::ZERO, ..Slice::begin(Duration::ZERO) };
+        slice.add(1);
+        let ends = Vec::from_iter((1..=100).filter(|entries| slice.ends_after(entries - 1)));
+        assert_eq!(ends, [1, 2, 4, 8, 16, 32, 64, 96]);
+
+        slice.limit = Duration::MAX;
+        assert!(!slice.ends_after(0));
     }
 }

@@ -13,8 +13,8 @@ use crate::state_machine::{StateMachine, replaying};
 use crate::types::LogIndex;
 
 impl<S: StateMachine> Applier<S> {
-    /// Applies the next commands of `run`, which follow the last applied entry. It stops before one that is skipped,
-    /// has a digest or may end the slice, and when a reader waits.
+    /// Applies the next commands of `run`, which follow the last applied entry. It stops before one that is skipped
+    /// or has a digest, at the end of the slice, and when a reader waits.
     #[inline]
     pub(super) fn apply_stretch(
         &mut self,
@@ -27,9 +27,12 @@ impl<S: StateMachine> Applier<S> {
 
         let before = current.at.index;
         let next_skip = self.skips.range(before + 1..).next().copied().unwrap_or(LogIndex::MAX);
-        let end = next_skip.min(self.context.digests.next_after(before)).min(before + self.slice.until_look());
+        let end = next_skip.min(self.context.digests.next_after(before));
         let first_pending = self.first_pending.unwrap_or(LogIndex::MAX);
-        let goes_on = |index| index < end && !self.view.is_wanted() && !self.context.is_halted();
+        let ends_slice = |applied| self.policy.is_some() && self.slice.ends_after(applied);
+        let goes_on = |index| {
+            index < end && !self.view.is_wanted() && !self.context.is_halted() && !ends_slice(index - 1 - before)
+        };
         let mut apply = || {
             current.state.apply_commands(run, &mut self.changes, goes_on, |id, outcome| {
                 current.at = id;
