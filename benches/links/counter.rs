@@ -39,6 +39,13 @@ impl StateMachine for Counter {
         Some(count.to_le_bytes().repeat(RESPONSE_BYTES.load(Ordering::Relaxed) / 8))
     }
 
+    fn write_response(count: &u64, out: &mut Vec<u8>) -> bool {
+        for _ in 0..RESPONSE_BYTES.load(Ordering::Relaxed) / 8 {
+            out.extend_from_slice(&count.to_le_bytes());
+        }
+        true
+    }
+
     fn decode_response(bytes: &[u8]) -> Option<u64> {
         bytes.first_chunk().copied().map(u64::from_le_bytes)
     }

@@ -236,6 +236,10 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         to_bytes(response).ok()
     }
 
+    fn write_response(response: &T::Response, out: &mut Vec<u8>) -> bool {
+        write(response, out).is_ok()
+    }
+
     fn decode_response(bytes: &[u8]) -> Option<T::Response> {
         read_response(bytes).ok()
     }

@@ -168,6 +168,7 @@ pub enum ResponseKind {
 /// # Speed
 ///
 /// [`apply_payload`](Self::apply_payload) applies a command straight from the bytes of the log, without an owned copy.
+/// [`write_response`](Self::write_response) encodes a response without an allocation.
 #[diagnostic::on_unimplemented(note = "wrap a `SerdeStateMachine` in `InMemory`, and a `DiskStateMachine` in `OnDisk`")]
 pub trait StateMachine: Send + 'static {
     /// A request to change the state.
@@ -373,6 +374,15 @@ pub trait StateMachine: Send + 'static {
     ) -> Result<Self::Response, CommandError> {
         let command = Self::decode(payload)?;
         Ok(self.apply_and_tell(context, command, changes))
+    }
+
+    /// Writes what [`encode_response`](Self::encode_response) returns into `out`, which is empty. Returns `false` in
+    /// place of `None`.
+    ///
+    /// Every node calls this for each command of a session, and reuses the buffer. Override it to save an allocation.
+    #[inline]
+    fn write_response(response: &Self::Response, out: &mut Vec<u8>) -> bool {
+        Self::encode_response(response).map(|bytes| *out = bytes).is_some()
     }
 
     // Wrappers.

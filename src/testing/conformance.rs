@@ -180,7 +180,16 @@ where
     /// Bytes are compared, since a decoded response may say that it is a repetition.
     fn encoded_responses(&self) -> Checked {
         for (response, number) in self.responses.iter().zip(1..) {
-            let Some(bytes) = S::encode_response(response) else {
+            let encoded = S::encode_response(response);
+            let mut written = Vec::new();
+            let written = S::write_response(response, &mut written).then_some(written);
+            Rule::Encoding.equal(
+                &format!("the response to command {number}, by `write_response`,"),
+                &written,
+                &encoded,
+            )?;
+
+            let Some(bytes) = encoded else {
                 continue;
             };
             let again = S::decode_response(&bytes).and_then(|decoded| S::encode_response(&decoded));

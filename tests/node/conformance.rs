@@ -45,6 +45,7 @@ const RESTORE_ADDS: u8 = 6;
 const RESTORE_CLEARS_FIRST: u8 = 7;
 const LIVE_VIEW: u8 = 8;
 const LATE_FREEZE: u8 = 9;
+const OTHER_WRITTEN_RESPONSE: u8 = 10;
 
 /// The sum of its commands, and a digest that is kept beside it.
 #[derive(Default)]
@@ -117,6 +118,10 @@ impl<const MISTAKE: u8> StateMachine for Sum<MISTAKE> {
     fn digest(&self) -> u128 {
         self.1.into()
     }
+
+    fn write_response(_: &u64, _: &mut Vec<u8>) -> bool {
+        MISTAKE == OTHER_WRITTEN_RESPONSE
+    }
 }
 
 fn rule_broken_by_sum<const MISTAKE: u8>() -> Option<Rule> {
@@ -132,6 +137,7 @@ fn each_mistake_of_a_state_machine_is_named() {
         (rule_broken_by_sum::<RANDOM>(), Rule::Determinism),
         (rule_broken_by_sum::<LOSSY_ENCODING>(), Rule::Encoding),
         (rule_broken_by_sum::<DECODE_PANICS>(), Rule::Encoding),
+        (rule_broken_by_sum::<OTHER_WRITTEN_RESPONSE>(), Rule::Encoding),
         (rule_broken_by_sum::<PARTIAL_DIGEST>(), Rule::Digest),
         (rule_broken_by_sum::<STALE_DIGEST>(), Rule::Digest),
         (rule_broken_by_sum::<RESTORE_ADDS>(), Rule::Snapshot),

@@ -155,6 +155,10 @@ impl StateMachine for RouterStateMachine {
         response.to_stored()
     }
 
+    fn write_response(response: &RouterResponse, out: &mut Vec<u8>) -> bool {
+        response.write_stored(out)
+    }
+
     fn decode_response(bytes: &[u8]) -> Option<RouterResponse> {
         RouterResponse::from_stored(bytes)
     }

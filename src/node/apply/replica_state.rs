@@ -343,9 +343,9 @@ fn once<S: StateMachine>(
     apply: impl FnOnce() -> Result<S::Response, EntryError>,
 ) -> Result<Outcome<S::Response>, EntryError> {
     let mut response = None;
-    let verdict = session.apply(at, || {
+    let verdict = session.apply(at, |out| {
         let response = response.insert(apply()?);
-        Ok::<_, EntryError>(S::encode_response(response))
+        Ok::<_, EntryError>(S::write_response(response, out))
     });
 
     match verdict? {

@@ -38,14 +38,18 @@ fn known_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Kind, D::Err
 impl RouterResponse {
     /// Encodes it for a client that repeats its command.
     pub(crate) fn to_stored(&self) -> Option<Vec<u8>> {
+        // Most responses fit, so the buffer rarely grows.
+        let mut stored = Vec::with_capacity(384);
+        self.write_stored(&mut stored).then_some(stored)
+    }
+
+    /// As [`to_stored`](Self::to_stored), into a buffer.
+    pub(crate) fn write_stored(&self, out: &mut Vec<u8>) -> bool {
         let mut first = Cow::Borrowed(self);
         if self.duplicate {
             first.to_mut().duplicate = false;
         }
-        // Most responses fit, so the buffer rarely grows.
-        let mut stored = Vec::with_capacity(384);
-        serde_json::to_writer(&mut stored, &first).ok()?;
-        Some(stored)
+        serde_json::to_writer(out, &first).is_ok()
     }
 
     /// Decodes a stored response, and marks it as a duplicate.

@@ -53,7 +53,8 @@ mod tests {
 
     fn send(table: &mut Sessions, session: LogIndex, time_us: Micros, upkeep: Upkeep) -> Verdict {
         let at = InSession { session, seq: 1, floor: 1 };
-        let verdict = table.serve(time_us, session, LEVEL_5, upkeep, |serving| serving.apply(at, || Ok::<_, ()>(None)));
+        let verdict =
+            table.serve(time_us, session, LEVEL_5, upkeep, |serving| serving.apply(at, |_| Ok::<_, ()>(false)));
         verdict.expect("nothing fails")
     }
 

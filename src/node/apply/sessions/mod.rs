@@ -91,6 +91,8 @@ pub(crate) struct Sessions {
     bytes: u64,
     /// No session above this ID is unbound, and none up to it is [bound](Client::is_bound).
     newest_unbound: LogIndex,
+    /// An empty buffer for responses, reused to avoid an allocation for each.
+    response: Vec<u8>,
 }
 
 /// What the applier publishes of the table.
@@ -242,12 +244,19 @@ impl Sessions {
     ) -> T {
         self.expire(time_us);
         let (active, limits, table_bytes) = (self.active(time_us), self.limits, self.bytes);
-        self.change(session, upkeep, |mut client| {
+        let mut response = std::mem::take(&mut self.response);
+        let result = self.change(session, upkeep, |mut client| {
             if let Some(client) = &mut client {
                 client.used_us = active;
             }
-            work(&mut Serving::new(client, &limits, level, table_bytes))
-        })
+            work(&mut Serving::new(client, &limits, level, table_bytes, &mut response))
+        });
+
+        if response.capacity() <= limits::SESSION_ANSWER_BYTES {
+            response.clear();
+            self.response = response;
+        }
+        result
     }
 
     /// Changes a session, which is `None` if it does not exist.

@@ -29,17 +29,26 @@ pub(crate) struct Serving<'a> {
     window: u64,
     /// Bytes of all other sessions.
     others: u64,
+    /// Takes the response to each command.
+    response: &'a mut Vec<u8>,
 }
 
 impl<'a> Serving<'a> {
     #[inline]
-    pub(super) fn new(client: Option<&'a mut Client>, limits: &'a SessionLimits, level: u32, table_bytes: u64) -> Self {
+    pub(super) fn new(
+        client: Option<&'a mut Client>,
+        limits: &'a SessionLimits,
+        level: u32,
+        table_bytes: u64,
+        response: &'a mut Vec<u8>,
+    ) -> Self {
         let window = if level >= LEVEL_5 { limits.wide_window } else { limits.window };
         let others = table_bytes - client.as_deref().map_or(0, Client::encoded_len);
-        Self { client, limits, window, others }
+        Self { client, limits, window, others, response }
     }
 
-    /// Decides about a command. If it is to take effect, calls `apply` and keeps the response that this returns.
+    /// Decides about a command. If it is to take effect, calls `apply` with an empty buffer, and keeps the
+    /// response in that if `apply` returns `true`.
     ///
     /// # Errors
     /// That of `apply`.
@@ -47,7 +56,7 @@ impl<'a> Serving<'a> {
     pub(crate) fn apply<E>(
         &mut self,
         at: InSession,
-        apply: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
+        apply: impl FnOnce(&mut Vec<u8>) -> Result<bool, E>,
     ) -> Result<Verdict, E> {
         let Some(client) = self.client.as_deref_mut() else {
             return Ok(Verdict::Refuse(SessionRefusal::Expired));
@@ -58,15 +67,16 @@ impl<'a> Serving<'a> {
 
         // Only responses are dropped for want of room, since their lengths may differ between replicas.
         let limits = self.limits;
-        let has_room = |response: &Vec<u8>| {
+        let has_room = |response: &&[u8]| {
             let kept = (client.responses.kept_bytes() + response.len()) as u64;
             let least = limits.answer_bytes as u64;
             let in_flight = at.seq - client.floor + 1;
             kept <= least
                 || kept * limits.window <= least * in_flight && self.others + client.encoded_len() < limits.table_bytes
         };
-        let answer = apply()?.filter(has_room);
-        client.responses.insert(at.seq, answer.as_deref());
+        self.response.clear();
+        let answer = apply(self.response)?.then_some(&self.response[..]).filter(has_room);
+        client.responses.insert(at.seq, answer);
         Ok(Verdict::Apply)
     }
 }

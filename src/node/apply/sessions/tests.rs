@@ -20,9 +20,8 @@ fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static s
     let others = [Upkeep::Records, Upkeep::Digest].map(|upkeep| (table.clone(), upkeep));
     let verdict = apply(table, time_us, at, Some(answer.as_bytes()));
     for (mut other, upkeep) in others {
-        let same = other.serve(time_us, at.session, LEVEL_3, upkeep, |session| {
-            session.apply(at, || Ok::<_, ()>(Some(answer.into())))
-        });
+        let same =
+            other.serve(time_us, at.session, LEVEL_3, upkeep, |session| session.apply(at, responds(answer.as_bytes())));
         assert_eq!(same.as_ref(), Ok(&verdict));
         assert_eq!(other.digest(), table.digest());
         assert_eq!(other.encode(), table.encode());
@@ -32,10 +31,18 @@ fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static s
 }
 
 fn apply(table: &mut Sessions, time_us: Micros, at: InSession, answer: Option<&[u8]>) -> Verdict {
-    let respond = || Ok::<_, ()>(answer.map(Vec::from));
+    let respond = |out: &mut Vec<u8>| answer.map_or(Ok(false), |answer| responds(answer)(out));
     table
         .serve(time_us, at.session, LEVEL_3, Upkeep::Clones, |session| session.apply(at, respond))
         .expect("it is applied")
+}
+
+/// Applies a command whose response is `answer`.
+fn responds(answer: impl AsRef<[u8]>) -> impl FnOnce(&mut Vec<u8>) -> Result<bool, ()> {
+    move |out| {
+        out.extend_from_slice(answer.as_ref());
+        Ok(true)
+    }
 }
 
 fn repeat(answer: &'static str) -> Verdict {
@@ -192,7 +199,7 @@ fn a_table_is_the_same_with_each_upkeep() {
         let (session, seq) = (index - random.below(index.min(12)), 1 + random.below(6));
         let (step, floor, time_us) = (random.below(8), 1 + random.below(seq), index * 20);
         let results = tables.each_mut().map(|(table, upkeep)| {
-            let answer = || Ok::<_, ()>(Some(vec![index as u8; seq as usize]));
+            let answer = responds(vec![index as u8; seq as usize]);
             let done =
                 match step {
                     0..=2 => Ok(table.open(index, time_us, LEVEL_3)),
@@ -364,11 +371,29 @@ fn send_run(table: &mut Sessions, level: u32, numbers: &[u64], at_once: usize) -
     let mut verdicts = Vec::new();
     for part in numbers.chunks(at_once) {
         table.serve(20, 5, level, Upkeep::Digest, |session| {
-            let apply = |seq: &u64| session.apply(at(5, *seq, 1), || Ok::<_, ()>(Some(vec![*seq as u8; 2])));
+            let apply = |seq: &u64| session.apply(at(5, *seq, 1), responds([*seq as u8; 2]));
             verdicts.extend(part.iter().map(apply).map(|verdict| verdict.expect("it is applied")));
         });
     }
     verdicts
+}
+
+#[test]
+fn a_response_that_is_not_kept_leaves_nothing_behind() {
+    let mut table = Sessions::new(LIMITS);
+    assert!(table.open(5, 10, LEVEL_5));
+    let verdicts = table.serve(20, 5, LEVEL_5, Upkeep::Clones, |session| {
+        [
+            session.apply(at(5, 1, 1), |out| responds("half")(out).map(|_| false)),
+            session.apply(at(5, 2, 1), responds(vec![0; 1 << 20])),
+            session.apply(at(5, 3, 1), responds("kept")),
+        ]
+    });
+    assert_eq!(verdicts, [const { Ok(Verdict::Apply) }; 3]);
+    assert_eq!(table.response.capacity(), 0);
+
+    let repeats = [1, 2, 3].map(|seq| send(&mut table, 30, at(5, seq, 1), "again"));
+    assert_eq!(repeats, [Verdict::Repeat(None), Verdict::Repeat(None), repeat("kept")]);
 }
 
 #[test]
