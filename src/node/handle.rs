@@ -38,7 +38,7 @@ use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::UNANSWERED;
-use super::proposal::envelope::{InSession, check_fits_log, encode_again};
+use super::proposal::envelope::{InSession, check_fits_log, encode_into};
 use super::proposal::proposer::Proposer;
 use super::proposal::short_bytes::Draft;
 use super::status::NodeStatus;
@@ -422,12 +422,25 @@ impl<S> RaftNode<S> {
         command: &T::Command,
         decoded_from: Option<&[u8]>,
     ) -> Result<Draft, CommandError> {
+        let mut draft = Draft::reused();
+        self.encode_into::<T>(session, command, decoded_from, &mut draft)?;
+        Ok(draft)
+    }
+
+    /// As [`encode_as`](Self::encode_as), into a draft that serves many commands.
+    #[inline(always)]
+    fn encode_into<T: StateMachine>(
+        &self,
+        session: Option<InSession>,
+        command: &T::Command,
+        decoded_from: Option<&[u8]>,
+        draft: &mut Draft,
+    ) -> Result<(), CommandError> {
         self.check_level((const { T::INTERNALS.feature_level })(command))?;
         needed_by::<T>(command)?;
         let context = self.context();
-        let payload = encode_again::<T>(session, command, decoded_from, context.options.large_commands)?;
-        check_fits_log(&payload, context.options.log.max_entry_bytes)?;
-        Ok(payload)
+        encode_into::<T>(session, command, decoded_from, context.options.large_commands, draft)?;
+        check_fits_log(draft, context.options.log.max_entry_bytes)
     }
 }
 

@@ -40,29 +40,26 @@ pub(crate) fn next_window(applied: usize, took: Duration, allowed: usize) -> usi
     (quick.min(WIDE_SESSION_WINDOW.into()) as usize).min(allowed).max(FIRST_WINDOW)
 }
 
-/// Passes to `take` the commands that fit into the window behind the `open` ones, and returns their count. They end
-/// before one that cannot be encoded. Only a command that is alone may exceed the window.
+/// Counts the commands that fit into the window behind the `open` ones, given the length of each as it is encoded. They
+/// end before one that cannot be encoded. Only a command that is alone may exceed the window. All that it takes from
+/// `lens` fit, except perhaps the last.
 ///
 /// # Errors
 /// If none is open, and the first command cannot be encoded.
 #[inline]
-pub(crate) fn fill_window<C, E>(
-    encoded: impl Iterator<Item = Result<C, E>>,
-    len: impl Fn(&C) -> usize,
+pub(crate) fn fill_window<E>(
+    lens: impl Iterator<Item = Result<usize, E>>,
     [open, window]: [Load; 2],
-    mut take: impl FnMut(C),
 ) -> Result<usize, E> {
     let mut load = open;
-    for command in encoded {
-        let command = match command {
-            Ok(command) if load.commands == 0 || load.and(1, len(&command)).fits(window) => command,
+    for len in lens {
+        let last = match len {
+            Ok(len) if load.commands == 0 || load.and(1, len).fits(window) => len,
             Err(error) if load.commands == 0 => return Err(error),
             _ => break,
         };
 
-        let last = len(&command);
         load = load.and(1, last);
-        take(command);
         // The next command is probably as large, and would be encoded in vain.
         if !load.and(1, last).fits(window) {
             break;
@@ -76,10 +73,9 @@ mod tests {
     use super::*;
 
     fn round(lens: &[Result<usize, ()>], (commands, bytes): (usize, usize)) -> Result<usize, ()> {
-        let mut taken = Vec::new();
-        let limits = [Load::default(), Load { commands, bytes }];
-        let count = fill_window(lens.iter().copied(), |len| *len, limits, |len| taken.push(Ok(len)))?;
-        assert_eq!(taken, lens[..count]);
+        let mut rest = lens.iter().copied();
+        let count = fill_window(&mut rest, [Load::default(), Load { commands, bytes }])?;
+        assert!(lens.len() - rest.len() <= count + 1, "at most one is encoded in vain");
         Ok(count)
     }
 
@@ -98,7 +94,7 @@ mod tests {
     fn open_commands_take_their_part_of_the_window_and_put_off_an_error() {
         let behind = |command: Result<usize, ()>| {
             let limits = [Load { commands: 6, bytes: 100 }, Load { commands: 10, bytes: 200 }];
-            fill_window(std::iter::repeat(command), |len| *len, limits, drop)
+            fill_window(std::iter::repeat(command), limits)
         };
         assert_eq!([Ok(1), Ok(50), Ok(101), Err(())].map(behind), [4, 2, 0, 0].map(Ok));
     }

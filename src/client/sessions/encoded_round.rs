@@ -41,7 +41,7 @@ impl EncodedRound {
             Ok::<_, ClientError>(command_bytes.len() + COMMAND_OVERHEAD)
         });
         let limits = [Load::default(), Load { commands: window, bytes: RUN_BYTES }];
-        let count = fill_window(encoded, |len| *len, limits, drop)?;
+        let count = fill_window(encoded, limits)?;
 
         // The last one may not have fitted.
         round.ends.truncate(count);

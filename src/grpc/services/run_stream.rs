@@ -191,7 +191,7 @@ impl RunStream {
             let version = run.item.versions.get(nth).copied().unwrap_or(1);
             let sent = ClientCommand { caller: &self.caller, session, bytes, origin };
             let (kind, payload) = machine.accept_command(sent, version, deadline)?;
-            runs.push(payload.map_err(|error| failed(error.into()))?);
+            runs.push(&mut payload.map_err(|error| failed(error.into()))?);
             kinds.push(kind);
             run.next += 1;
             run.offset += len;

@@ -17,6 +17,7 @@ use crate::error::ProposeError;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::command_run::{CommandRun, RunAnswer, RunBuilder, RunOutcomes, into_typed, typed};
 use crate::node::proposal::proposer::Proposer;
+use crate::node::proposal::short_bytes::Draft;
 use crate::session::batch::BatchError;
 use crate::session::pool::PooledSession;
 use crate::session::round_size::{FIRST_WINDOW, LONGEST_ROUND, Load, fill_window, next_window};
@@ -222,9 +223,18 @@ impl<S: StateMachine> RaftNode<S> {
 
         let first = first_of(session).after(open.commands as u64);
         let mut runs = RunBuilder::new(commands.len().min(window.commands - open.commands));
-        let encoded =
-            (0..).zip(commands).map(|(nth, command)| self.encode_as::<S>(Some(first.after(nth)), command, None));
-        let count = fill_window(encoded, |payload| payload.len(), [open, window], |payload| runs.push(payload))?;
+        let mut draft = Draft::reused();
+        let lens = (0..).zip(commands).map(|(nth, command)| {
+            // The previous command has fitted, since a further one is asked for.
+            if nth > 0 {
+                runs.push(&mut draft);
+            }
+            self.encode_into::<S>(Some(first.after(nth)), command, None, &mut draft).map(|()| draft.len())
+        });
+        let count = fill_window(lens, [open, window])?;
+        if runs.count() < count {
+            runs.push(&mut draft);
+        }
 
         let ticket = flight.kinds.len();
         flight.kinds.extend(commands[..count].iter().map(S::command_kind));

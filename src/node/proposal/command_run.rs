@@ -54,23 +54,28 @@ impl RunBuilder {
         Self { runs: Vec::new(), open: Packer::default(), count: 0, expected, joins: !trace::is_enabled() }
     }
 
-    #[inline]
-    pub(crate) fn push(&mut self, payload: impl Payload) {
-        let (session, item) = match envelope::split(&payload) {
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Copies a short command, and takes a long one.
+    #[inline(always)]
+    pub(crate) fn push(&mut self, payload: &mut impl Payload) {
+        let (session, item) = match envelope::split(payload) {
             Some((Some(at), command)) => (Some(at), command),
             _ => (None, &payload[..]),
         };
-        if !self.open.has_room(&payload) || session != self.open.next_in_session() {
+        if !self.open.has_room(payload) || session != self.open.next_in_session() {
             self.close();
         }
 
-        if self.joins && run::is_short(&payload) {
+        if self.joins && run::is_short(payload) {
             if self.open.count() == 0 {
                 self.open = Packer::new(session, self.expected.saturating_sub(self.count), item.len());
             }
             self.open.push(item);
         } else {
-            self.runs.push(CommandRun { first: self.count, count: 1, payload: payload.into() });
+            self.runs.push(CommandRun { first: self.count, count: 1, payload: std::mem::take(payload).into() });
         }
         self.count += 1;
     }
@@ -174,7 +179,7 @@ mod tests {
         let commands = [(1, 1), (2, 0), (3, 3), (4, 3000), (5, 2), (6, 5), (8, 1)];
         let commands = commands.map(|(seq, len)| Bytes::from(envelope::sealed(at(seq), &vec![len as u8; len])));
         let mut builder = RunBuilder { joins: true, ..RunBuilder::new(commands.len()) };
-        commands.iter().for_each(|command| builder.push(command.clone()));
+        commands.iter().for_each(|command| builder.push(&mut command.clone()));
         let runs = builder.finish();
         assert_eq!(Vec::from_iter(runs.iter().map(|run| (run.first, run.count))), [(0, 3), (3, 1), (4, 2), (6, 1)]);
 

@@ -55,6 +55,11 @@ fn refusal(panic: Panicked) -> CommandError {
     CommandError { field: "command".to_owned(), why: panic.without_text() }
 }
 
+#[cold]
+fn unreadable(CommandError { field, why }: CommandError) -> CommandError {
+    CommandError { field, why: format!("`decode` cannot read what `encode` wrote: {why}") }
+}
+
 /// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every
 /// replica. So is a [large](is_large) one.
 pub(crate) fn encode<S: StateMachine>(session: Option<InSession>, command: &S::Command) -> Result<Bytes, CommandError> {
@@ -62,18 +67,29 @@ pub(crate) fn encode<S: StateMachine>(session: Option<InSession>, command: &S::C
 }
 
 /// As [`encode`], for a command that may have been `decoded_from` these bytes. They need not be decoded a second time.
-#[inline]
 pub(crate) fn encode_again<S: StateMachine>(
     session: Option<InSession>,
     command: &S::Command,
     decoded_from: Option<&[u8]>,
     may_be_large: bool,
 ) -> Result<Draft, CommandError> {
+    drafted(|draft| encode_into::<S>(session, command, decoded_from, may_be_large, draft))
+}
+
+/// As [`encode_again`], into a draft that the caller reuses.
+#[inline(always)]
+pub(crate) fn encode_into<S: StateMachine>(
+    session: Option<InSession>,
+    command: &S::Command,
+    decoded_from: Option<&[u8]>,
+    may_be_large: bool,
+    draft: &mut Draft,
+) -> Result<(), CommandError> {
     if const { S::INTERNALS.always_decodes } {
-        return build(session, may_be_large, |payload| S::encode(command, payload));
+        return build(session, may_be_large, draft, |payload| S::encode(command, payload));
     }
 
-    build(session, may_be_large, |payload| {
+    build(session, may_be_large, draft, |payload| {
         let head = payload.len();
         let read_back = |payload: &[u8]| {
             let encoded = match open(payload) {
@@ -90,12 +106,12 @@ pub(crate) fn encode_again<S: StateMachine>(
                 return Ok(());
             }
             let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
-            match with_rules(rules, || decode_proposed::<S>(encoded)) {
-                Ok(ref decoded) => (const { S::INTERNALS.compare_proposal })(command, decoded),
-                Err(CommandError { field, why }) => {
-                    Err(CommandError { field, why: format!("`decode` cannot read what `encode` wrote: {why}") })
-                }
-            }
+            // The decoded command stays where it is, since moving it out of these calls takes as long as decoding it.
+            let mut compared = Ok(());
+            let compare = |decoded| compared = (const { S::INTERNALS.compare_proposal })(command, &decoded);
+            let decode = || guarded("decode", || S::decode(encoded).map(compare)).map_err(refusal)?;
+            with_rules(rules, decode).map_err(unreadable)?;
+            compared
         };
 
         let encode = || {
@@ -112,7 +128,7 @@ pub(crate) fn reseal(session: InSession, payload: &[u8]) -> Result<Bytes, Comman
         out.extend_from_slice(open(payload)?.1);
         Ok(())
     };
-    build(Some(session), is_large(payload), copy).map(Bytes::from)
+    drafted(|draft| build(Some(session), is_large(payload), draft, copy)).map(Bytes::from)
 }
 
 /// Builds the payload of an entry from a command that `write` encodes.
@@ -121,19 +137,25 @@ pub(crate) fn encode_with(
     session: Option<InSession>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,
 ) -> Result<Bytes, CommandError> {
-    build(session, false, write).map(Bytes::from)
+    drafted(|draft| build(session, false, draft, write)).map(Bytes::from)
 }
 
-#[inline]
+fn drafted(write: impl FnOnce(&mut Draft) -> Result<(), CommandError>) -> Result<Draft, CommandError> {
+    let mut draft = Draft::reused();
+    write(&mut draft).map(|()| draft)
+}
+
+#[inline(always)]
 fn build(
     session: Option<InSession>,
     may_be_large: bool,
+    draft: &mut Draft,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,
-) -> Result<Draft, CommandError> {
-    let mut payload = Draft::buffer();
-    seal(session, &mut payload);
+) -> Result<(), CommandError> {
+    let payload = draft.begin();
+    seal(session, payload);
     let head = payload.len();
-    write(&mut payload)?;
+    write(payload)?;
 
     let (len, limit) = measure(payload.len() - head, may_be_large);
     if len > limit {
@@ -142,7 +164,7 @@ fn build(
         let why = format!("{len} bytes encoded; at most {limit}{cure}");
         return Err(CommandError { field: "command".to_owned(), why });
     }
-    Ok(Draft::new(payload))
+    Ok(())
 }
 
 /// What counts of a command with an encoding of `len` bytes, and its limit. Only the default limit includes the header,

@@ -41,15 +41,17 @@ impl<P: Deref<Target = [u8]> + Into<Bytes> + Default> Payload for P {}
 pub(crate) struct Draft(Vec<u8>);
 
 impl Draft {
-    /// An empty buffer for [`new`](Self::new).
+    /// An empty draft in the buffer of an earlier one.
     #[inline]
-    pub(crate) fn buffer() -> Vec<u8> {
-        SPARE.take()
+    pub(crate) fn reused() -> Self {
+        Self(SPARE.take())
     }
 
+    /// Empties its buffer for another command.
     #[inline]
-    pub(crate) fn new(buffer: Vec<u8>) -> Self {
-        Self(buffer)
+    pub(super) fn begin(&mut self) -> &mut Vec<u8> {
+        self.0.clear();
+        &mut self.0
     }
 }
 

@@ -119,7 +119,7 @@ fn the_default_number_of_entries_causes_no_snapshot_within_five_seconds_of_the_l
     let mut is_taken = || drain(&mut events).iter().any(|event| matches!(event, NodeEvent::SnapshotTaken { .. }));
 
     let mut builder = RunBuilder::new(250);
-    (0..250).for_each(|_| builder.push(encode::<Journal>(None, &String::new()).expect("a command")));
+    (0..250).for_each(|_| builder.push(&mut encode::<Journal>(None, &String::new()).expect("a command")));
     let runs = builder.finish();
     let (sink, _answers) = tokio::sync::mpsc::unbounded_channel();
     let due_at = drivers.node(node).context.applied_index() + SnapshotOptions::default().every_entries;

@@ -84,7 +84,7 @@ impl<R: Send + 'static> Pipelines<R> {
         let ticket = self.next as usize + 1;
         let answers = payloads.iter().map(|_| self.new_caller()).collect();
         let mut runs = RunBuilder::new(payloads.len());
-        payloads.into_iter().for_each(|payload| runs.push(payload));
+        payloads.into_iter().for_each(|mut payload| runs.push(&mut payload));
         for run in runs.finish() {
             self.joined += run.count as u64 - 1;
             let tickets = ticket + run.first..ticket + run.first + run.count;
