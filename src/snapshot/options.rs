@@ -97,7 +97,7 @@ impl SnapshotOptions {
     }
 
     /// How long after a snapshot the number of entries causes no other, in microseconds. Runs bring the default number
-    /// dozens of times a second, and even one snapshot a second takes a tenth of the processor time of a small map.
+    /// dozens of times a second. With a small map, even one snapshot a second takes a tenth of a node's processor time.
     pub(crate) fn pause_by_entries(&self) -> u64 {
         if self.every_entries == Self::default().every_entries { 5_000_000 } else { 0 }
     }

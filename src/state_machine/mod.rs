@@ -377,7 +377,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Writes what [`encode_response`](Self::encode_response) returns into `out`, which is empty. Returns `false` in
-    /// place of `None`.
+    /// place of `None`, and `out` is then ignored.
     ///
     /// Every node calls this for each command of a session, and reuses the buffer. Override it to save an allocation.
     #[inline]

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::short_bytes::Payload;
+use super::short_bytes::{Payload, copy_if_short};
 use super::{UNANSWERED, trace};
 use crate::error::ProposeError;
 use crate::node::metrics::proposals::ProposalTimer;
@@ -75,7 +75,8 @@ impl RunBuilder {
             }
             self.open.push(item);
         } else {
-            self.runs.push(CommandRun { first: self.count, count: 1, payload: std::mem::take(payload).into() });
+            let payload = copy_if_short(payload).unwrap_or_else(|| std::mem::take(payload).into());
+            self.runs.push(CommandRun { first: self.count, count: 1, payload });
         }
         self.count += 1;
     }

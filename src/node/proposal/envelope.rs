@@ -108,7 +108,10 @@ pub(crate) fn encode_into<S: StateMachine>(
             let rules = Rules { unknown_fields: UnknownFields::Lost, ..Rules::default() };
             // The decoded command stays where it is, since moving it out of these calls takes as long as decoding it.
             let mut compared = Ok(());
-            let compare = |decoded| compared = (const { S::INTERNALS.compare_proposal })(command, &decoded);
+            let compare = |decoded| {
+                let compare = || (const { S::INTERNALS.compare_proposal })(command, &decoded);
+                compared = guarded("encode", compare).map_err(refusal).flatten();
+            };
             let decode = || guarded("decode", || S::decode(encoded).map(compare)).map_err(refusal)?;
             with_rules(rules, decode).map_err(unreadable)?;
             compared
