@@ -79,7 +79,7 @@ impl SnapshotJob {
 /// The result of a job, for the driver.
 pub(crate) enum SnapshotEvent {
     /// The applier has frozen the state.
-    Frozen(FrozenState),
+    Frozen(Box<FrozenState>),
     /// The applier has frozen the state for a fingerprint.
     Resting(RestingState),
     /// A fingerprint was taken, or could not be.

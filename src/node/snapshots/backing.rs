@@ -77,7 +77,7 @@ impl Backing {
             Self::Files(_) => {
                 let inbox = Arc::clone(&context.inbox);
                 ApplyJob::Freeze(Box::new(move |frozen| {
-                    let event = SnapshotEvent::Frozen(frozen);
+                    let event = SnapshotEvent::Frozen(Box::new(frozen));
                     inbox.enqueue(|queues| queues.snapshots.push(event));
                 }))
             }

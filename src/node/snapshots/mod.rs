@@ -239,7 +239,7 @@ impl Snapshots {
         match event {
             SnapshotEvent::Frozen(frozen) => {
                 self.bytes_since = 0;
-                self.taking = Taking::WaitsForTheLog(Box::new(frozen));
+                self.taking = Taking::WaitsForTheLog(frozen);
             }
             SnapshotEvent::Resting(state) => self.queue(SnapshotJob::Fingerprint(state)),
             // The driver passes this to `health`.
